@@ -3,11 +3,12 @@
 use std::io::{self, Write};
 
 use super::CommandLine;
+use super::metric::{Metric, seconds, size, time, whole};
 use super::options::ConnectionsBench;
-use super::targets::{self, Reports, Targets, ratio};
+use super::targets::{self, Reports, Targets};
 use crate::connections::{self, Report};
 use crate::error::BenchError;
-use crate::output::{self, time_text};
+use crate::output;
 
 pub(super) fn run(line: &dyn CommandLine, bench: &ConnectionsBench) -> Result<(), BenchError> {
     let targets = Targets::of(line, &bench.measured)?;
@@ -35,21 +36,32 @@ pub(super) fn run(line: &dyn CommandLine, bench: &ConnectionsBench) -> Result<()
     }
 }
 
-const HEADING: &[&str] = &[
-    "server",
-    "connections",
-    "opened in",
-    "memory each",
-    "memory",
-    "CPU idle",
-    "p50 before",
-    "p50",
-    "p99 before",
-    "p99",
+const METRICS: &[Metric<Report>] = &[
+    Metric { name: "connections", of: |report| Some(report.connections as f64), text: whole },
+    Metric { name: "opened in", of: |report| Some(report.opening_seconds), text: seconds },
+    Metric { name: "memory each", of: |report| report.bytes_per_connection, text: size },
+    Metric { name: "memory", of: |report| Some(report.resident_bytes? as f64), text: size },
+    Metric {
+        name: "CPU idle",
+        of: |report| report.idle_cpu_ms_per_second,
+        text: |cpu| format!("{cpu:.1} ms/s"),
+    },
+    Metric {
+        name: "p50 before",
+        of: |report| Some(report.latency_before.p50_us as f64),
+        text: time,
+    },
+    Metric { name: "p50", of: |report| Some(report.latency.p50_us as f64), text: time },
+    Metric {
+        name: "p99 before",
+        of: |report| Some(report.latency_before.p99_us as f64),
+        text: time,
+    },
+    Metric { name: "p99", of: |report| Some(report.latency.p99_us as f64), text: time },
 ];
 
 fn print(reports: &Reports<Report>) -> io::Result<()> {
-    output::print_table(HEADING, &targets::rows(reports, row, ratios))?;
+    output::print_table(&targets::heading(METRICS), &targets::rows(METRICS, reports))?;
     let mut out = io::stdout().lock();
     for (name, report) in reports {
         let (refused, lost, failed) = (report.refused, report.lost, report.failed_writes);
@@ -61,38 +73,4 @@ fn print(reports: &Reports<Report>) -> io::Result<()> {
         )?;
     }
     Ok(())
-}
-
-fn row(name: &str, report: &Report) -> Vec<String> {
-    let bytes = |bytes: f64| output::bytes_text(bytes.max(0.0) as u64);
-    vec![
-        name.to_owned(),
-        report.connections.to_string(),
-        format!("{:.1} s", report.opening_seconds),
-        report.bytes_per_connection.map(bytes).unwrap_or_default(),
-        report.resident_bytes.map(output::bytes_text).unwrap_or_default(),
-        report.idle_cpu_ms_per_second.map(|cpu| format!("{cpu:.1} ms/s")).unwrap_or_default(),
-        time_text(report.latency_before.p50_us),
-        time_text(report.latency.p50_us),
-        time_text(report.latency_before.p99_us),
-        time_text(report.latency.p99_us),
-    ]
-}
-
-fn ratios(name: &str, ours: &Report, theirs: &Report) -> Vec<String> {
-    let both = |of: fn(&Report) -> Option<f64>| {
-        of(ours).zip(of(theirs)).map(|(ours, theirs)| ratio(ours, theirs)).unwrap_or_default()
-    };
-    vec![
-        name.to_owned(),
-        String::new(),
-        ratio(ours.opening_seconds, theirs.opening_seconds),
-        both(|report| report.bytes_per_connection),
-        both(|report| report.resident_bytes.map(|bytes| bytes as f64)),
-        both(|report| report.idle_cpu_ms_per_second),
-        both(|report| Some(report.latency_before.p50_us as f64)),
-        both(|report| Some(report.latency.p50_us as f64)),
-        both(|report| Some(report.latency_before.p99_us as f64)),
-        both(|report| Some(report.latency.p99_us as f64)),
-    ]
 }

@@ -3,11 +3,12 @@
 use std::io::{self, Write};
 
 use super::CommandLine;
+use super::metric::{Metric, seconds, size, time, whole};
 use super::options::LeasesBench;
-use super::targets::{self, Reports, Targets, ratio};
+use super::targets::{self, Reports, Targets};
 use crate::error::BenchError;
 use crate::leases::{self, Report};
-use crate::output::{self, time_text};
+use crate::output;
 
 pub(super) fn run(line: &dyn CommandLine, bench: &LeasesBench) -> Result<(), BenchError> {
     let targets = Targets::of(line, &bench.measured)?;
@@ -33,56 +34,36 @@ pub(super) fn run(line: &dyn CommandLine, bench: &LeasesBench) -> Result<(), Ben
     }
 }
 
-const HEADING: &[&str] = &[
-    "server",
-    "leases",
-    "granted /s",
-    "ended in",
-    "p50 before",
-    "p50",
-    "p99 before",
-    "p99",
-    "max",
-    "memory",
+const METRICS: &[Metric<Report>] = &[
+    Metric { name: "leases", of: |report| Some(report.leases as f64), text: whole },
+    Metric { name: "granted /s", of: |report| Some(report.granted_per_second), text: whole },
+    Metric { name: "ended in", of: |report| Some(report.ending_seconds), text: seconds },
+    Metric {
+        name: "p50 before",
+        of: |report| Some(report.latency_before.p50_us as f64),
+        text: time,
+    },
+    Metric { name: "p50", of: |report| Some(report.latency.p50_us as f64), text: time },
+    Metric {
+        name: "p99 before",
+        of: |report| Some(report.latency_before.p99_us as f64),
+        text: time,
+    },
+    Metric { name: "p99", of: |report| Some(report.latency.p99_us as f64), text: time },
+    Metric { name: "max", of: |report| Some(report.latency.max_us as f64), text: time },
+    Metric {
+        name: "memory",
+        of: |report| Some(report.resident_bytes.unwrap_or(0) as f64),
+        text: |bytes| if bytes > 0.0 { size(bytes) } else { String::new() },
+    },
 ];
 
 fn print(reports: &Reports<Report>) -> io::Result<()> {
-    output::print_table(HEADING, &targets::rows(reports, row, ratios))?;
+    output::print_table(&targets::heading(METRICS), &targets::rows(METRICS, reports))?;
     let mut out = io::stdout().lock();
     for (name, report) in reports {
         let (left, failed) = (report.left, report.failed_writes);
         writeln!(out, "{name}: {left} leases left, {failed} failed writes")?;
     }
     Ok(())
-}
-
-fn row(name: &str, report: &Report) -> Vec<String> {
-    vec![
-        name.to_owned(),
-        report.leases.to_string(),
-        format!("{:.0}", report.granted_per_second),
-        format!("{:.1} s", report.ending_seconds),
-        time_text(report.latency_before.p50_us),
-        time_text(report.latency.p50_us),
-        time_text(report.latency_before.p99_us),
-        time_text(report.latency.p99_us),
-        time_text(report.latency.max_us),
-        report.resident_bytes.map(output::bytes_text).unwrap_or_default(),
-    ]
-}
-
-fn ratios(name: &str, ours: &Report, theirs: &Report) -> Vec<String> {
-    let of = |of: fn(&Report) -> f64| ratio(of(ours), of(theirs));
-    vec![
-        name.to_owned(),
-        String::new(),
-        of(|report| report.granted_per_second),
-        of(|report| report.ending_seconds),
-        of(|report| report.latency_before.p50_us as f64),
-        of(|report| report.latency.p50_us as f64),
-        of(|report| report.latency_before.p99_us as f64),
-        of(|report| report.latency.p99_us as f64),
-        of(|report| report.latency.max_us as f64),
-        of(|report| report.resident_bytes.unwrap_or(0) as f64),
-    ]
 }

@@ -9,6 +9,7 @@ mod groups;
 mod hostile;
 mod idle_watchers;
 mod leases;
+mod metric;
 mod objects;
 mod options;
 mod requests;

@@ -7,6 +7,7 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
+use super::metric::{Metric, size, time, whole};
 use crate::baseline::Baseline;
 use crate::load::{BytesPerPut, Report};
 use crate::measure::Spread;
@@ -22,13 +23,7 @@ pub(super) struct Runs {
 #[derive(Serialize)]
 pub(super) struct Scenario(pub(super) Vec<Runs>);
 
-struct Metric {
-    name: &'static str,
-    of: fn(&Report) -> Option<f64>,
-    text: fn(f64) -> String,
-}
-
-const METRICS: &[Metric] = &[
+const METRICS: &[Metric<Report>] = &[
     Metric { name: "rate /s", of: |report| Some(report.rate), text: whole },
     Metric { name: "p50", of: |report| Some(report.latency.p50_us as f64), text: time },
     Metric { name: "p99", of: |report| Some(report.latency.p99_us as f64), text: time },
@@ -62,18 +57,6 @@ const METRICS: &[Metric] = &[
         text: whole,
     },
 ];
-
-fn whole(figure: f64) -> String {
-    format!("{figure:.0}")
-}
-
-fn time(microseconds: f64) -> String {
-    time_text(microseconds as u64)
-}
-
-fn size(bytes: f64) -> String {
-    output::bytes_text(bytes as u64)
-}
 
 /// Prints a table for each scenario, with a column for each server.
 pub(super) fn print(scenarios: &[Scenario], baseline: Option<&Baseline>) -> io::Result<()> {

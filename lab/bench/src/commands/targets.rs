@@ -7,6 +7,7 @@ use bytesize::ByteSize;
 use serde::Serialize;
 use serde_json::json;
 
+use super::metric::Metric;
 use super::options::{Clusters, Measured};
 use super::{CommandLine, Target};
 use crate::cluster::{Cluster, Server, Workspace};
@@ -115,19 +116,36 @@ pub(super) fn print<R: Serialize>(
     }
 }
 
+/// The heading of a table with a row for each server, and a column for each metric.
+pub(super) fn heading<R>(metrics: &[Metric<R>]) -> Vec<&'static str> {
+    std::iter::once("server").chain(metrics.iter().map(|metric| metric.name)).collect()
+}
+
 /// One row per server; with two servers, also a row with their ratios.
-pub(super) fn rows<R>(
-    reports: &Reports<R>,
-    row: fn(&str, &R) -> Vec<String>,
-    ratios: fn(&str, &R, &R) -> Vec<String>,
-) -> Vec<Vec<String>> {
-    let mut rows: Vec<_> = reports.iter().map(|(name, report)| row(name, report)).collect();
+pub(super) fn rows<R>(metrics: &[Metric<R>], reports: &Reports<R>) -> Vec<Vec<String>> {
+    let mut rows = Vec::new();
+    for (name, report) in reports {
+        let mut row = vec![name.clone()];
+        for metric in metrics {
+            row.push((metric.of)(report).map(metric.text).unwrap_or_default());
+        }
+        rows.push(row);
+    }
     if let [(_, theirs), (_, ours)] = reports {
-        rows.push(ratios("jangada / etcd", ours, theirs));
+        rows.push(ratios(metrics, "jangada / etcd", ours, theirs));
     }
     rows
 }
 
-pub(super) fn ratio(ours: f64, theirs: f64) -> String {
-    if theirs == 0.0 { String::new() } else { format!("{:.2}", ours / theirs) }
+/// A row with the figures of `ours` divided by those of `theirs`. The first metric describes the
+/// load, such as the number of connections, so its cell is empty.
+pub(super) fn ratios<R>(metrics: &[Metric<R>], name: &str, ours: &R, theirs: &R) -> Vec<String> {
+    let mut row = vec![name.to_owned(), String::new()];
+    for metric in &metrics[1..] {
+        row.push(match ((metric.of)(ours), (metric.of)(theirs)) {
+            (Some(ours), Some(theirs)) if theirs != 0.0 => format!("{:.2}", ours / theirs),
+            _ => String::new(),
+        });
+    }
+    row
 }

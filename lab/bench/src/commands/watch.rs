@@ -4,10 +4,11 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use super::CommandLine;
+use super::metric::{Metric, size, time, whole};
 use super::options::WatchBench;
-use super::targets::{self, Reports, Targets, ratio};
+use super::targets::{self, Reports, Targets};
 use crate::error::BenchError;
-use crate::output::{self, time_text};
+use crate::output;
 use crate::watch::{self, Report};
 
 /// A run stops waiting for the remaining events if none arrives for this long.
@@ -45,32 +46,35 @@ pub(super) fn run(line: &dyn CommandLine, bench: &WatchBench) -> Result<(), Benc
     }
 }
 
-const HEADING: &[&str] = &[
-    "server",
-    "stalled",
-    "events",
-    "events /s",
-    "writes /s",
-    "p50",
-    "p99",
-    "max",
-    "CPU an event",
-    "memory",
+const METRICS: &[Metric<Report>] = &[
+    Metric { name: "stalled", of: |report| Some(report.stalled as f64), text: whole },
+    Metric { name: "events", of: |report| Some(report.events as f64), text: whole },
+    Metric { name: "events /s", of: |report| Some(report.events_per_second), text: whole },
+    Metric { name: "writes /s", of: |report| Some(report.writes_per_second), text: whole },
+    Metric { name: "p50", of: |report| Some(report.latency.p50_us as f64), text: time },
+    Metric { name: "p99", of: |report| Some(report.latency.p99_us as f64), text: time },
+    Metric { name: "max", of: |report| Some(report.latency.max_us as f64), text: time },
+    Metric {
+        name: "CPU an event",
+        of: |report| Some(report.servers?.cpu_us_per_request),
+        text: |cpu| format!("{cpu:.2} us"),
+    },
+    Metric { name: "memory", of: |report| Some(report.servers?.resident_bytes as f64), text: size },
 ];
 
 fn print(servers: usize, reports: &Reports<Report>) -> io::Result<()> {
     let mut rows: Vec<Vec<String>> = Vec::new();
     for together in reports.chunks(servers) {
-        rows.extend(targets::rows(together, row, ratios));
+        rows.extend(targets::rows(METRICS, together));
     }
     if let (true, Some((without, with))) =
         (servers < reports.len(), reports.split_at_checked(servers))
     {
         for ((name, without), (_, with)) in without.iter().zip(with) {
-            rows.push(ratios(&format!("{name}: stalled / not"), with, without));
+            rows.push(targets::ratios(METRICS, &format!("{name}: stalled / not"), with, without));
         }
     }
-    output::print_table(HEADING, &rows)?;
+    output::print_table(&targets::heading(METRICS), &rows)?;
     let mut out = io::stdout().lock();
     for (name, report) in reports {
         let (watchers, streams, writers) = (report.watchers, report.streams, report.writers);
@@ -84,44 +88,4 @@ fn print(servers: usize, reports: &Reports<Report>) -> io::Result<()> {
         )?;
     }
     Ok(())
-}
-
-fn row(name: &str, report: &Report) -> Vec<String> {
-    let latency = &report.latency;
-    let servers = report.servers.as_ref();
-    let cpu = servers.map(|servers| format!("{:.2} us", servers.cpu_us_per_request));
-    let memory = servers.map(|servers| output::bytes_text(servers.resident_bytes));
-    vec![
-        name.to_owned(),
-        report.stalled.to_string(),
-        report.events.to_string(),
-        format!("{:.0}", report.events_per_second),
-        format!("{:.0}", report.writes_per_second),
-        time_text(latency.p50_us),
-        time_text(latency.p99_us),
-        time_text(latency.max_us),
-        cpu.unwrap_or_default(),
-        memory.unwrap_or_default(),
-    ]
-}
-
-fn ratios(name: &str, first: &Report, second: &Report) -> Vec<String> {
-    let of = |of: fn(&Report) -> f64| ratio(of(first), of(second));
-    let servers = first.servers.zip(second.servers);
-    vec![
-        name.to_owned(),
-        String::new(),
-        of(|report| report.events as f64),
-        of(|report| report.events_per_second),
-        of(|report| report.writes_per_second),
-        of(|report| report.latency.p50_us as f64),
-        of(|report| report.latency.p99_us as f64),
-        of(|report| report.latency.max_us as f64),
-        servers.map_or(String::new(), |(first, second)| {
-            ratio(first.cpu_us_per_request, second.cpu_us_per_request)
-        }),
-        servers.map_or(String::new(), |(first, second)| {
-            ratio(first.resident_bytes as f64, second.resident_bytes as f64)
-        }),
-    ]
 }
