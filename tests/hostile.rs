@@ -39,28 +39,6 @@ fn large_json() -> String {
     format!(r#"{{"success":[{}]}}"#, [operation; 20_000].join(","))
 }
 
-#[test]
-#[ignore = "long"]
-fn large_json_holds_up_no_other_client() {
-    run(LIMIT, async {
-        let mut target = Target::start().await;
-        let mut attackers = [target.http().await, target.http().await];
-        let body = large_json();
-        let attack = async {
-            for _ in 0..10 {
-                for attacker in &mut attackers {
-                    let answered = attacker.post("/v3/kv/txn", body.clone()).await;
-                    assert_eq!(
-                        answered.json()["message"],
-                        "etcdserver: too many operations in txn request"
-                    );
-                }
-            }
-        };
-        target.serves_during(attack).await;
-    });
-}
-
 async fn enable_auth(http: &mut Http) {
     for (path, body) in [
         ("/v3/auth/user/add", r#"{"name":"root","password":"r"}"#),
@@ -579,4 +557,30 @@ fn floods_of_handshakes_cause_no_election() {
         let stream = TcpStream::connect(&secured).await.expect("the member accepts");
         dialer.connect("127.0.0.1", stream).await.expect("the handshake succeeds");
     });
+}
+
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "too long for every change"]
+    fn large_json_holds_up_no_other_client() {
+        run(LIMIT, async {
+            let mut target = Target::start().await;
+            let mut attackers = [target.http().await, target.http().await];
+            let body = large_json();
+            let attack = async {
+                for _ in 0..10 {
+                    for attacker in &mut attackers {
+                        let answered = attacker.post("/v3/kv/txn", body.clone()).await;
+                        assert_eq!(
+                            answered.json()["message"],
+                            "etcdserver: too many operations in txn request"
+                        );
+                    }
+                }
+            };
+            target.serves_during(attack).await;
+        });
+    }
 }

@@ -48,15 +48,19 @@ fn compare(theirs: &Path, ours: &Path, words: &[&str]) -> usize {
     1 + flags_in(&expected).len() + below.sum::<usize>()
 }
 
-#[test]
-#[ignore = "needs etcdctl and etcdutl 3.7, which the nightly step `etcd` builds"]
-fn every_command_and_flag_of_the_real_etcdctl_exists() {
-    let home = tempfile::tempdir().expect("a temporary folder can be made");
-    let (theirs, ours) = (originals().0, links_in(home.path()));
-    assert!(compare(&theirs, &ours, &["etcdctl"]) > 180, "the walk has missed commands");
-    assert!(compare(&theirs, &ours, &["etcdutl"]) > 30, "the walk has missed commands");
-    let options = |folder| help(folder, &["etcdctl"], "options");
-    let (expected, found) = (options(&theirs), options(&ours));
-    assert!(flags_in(&expected).len() > 20);
-    assert_eq!(flags_in(&found), flags_in(&expected));
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs etcdctl and etcdutl 3.7, which the nightly step `etcd` builds"]
+    fn every_command_and_flag_of_the_real_etcdctl_exists() {
+        let home = tempfile::tempdir().expect("a temporary folder can be made");
+        let (theirs, ours) = (originals().0, links_in(home.path()));
+        assert!(compare(&theirs, &ours, &["etcdctl"]) > 180, "the walk has missed commands");
+        assert!(compare(&theirs, &ours, &["etcdutl"]) > 30, "the walk has missed commands");
+        let options = |folder| help(folder, &["etcdctl"], "options");
+        let (expected, found) = (options(&theirs), options(&ours));
+        assert!(flags_in(&expected).len() > 20);
+        assert_eq!(flags_in(&found), flags_in(&expected));
+    }
 }

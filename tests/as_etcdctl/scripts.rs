@@ -36,37 +36,6 @@ macro_rules! scripts {
 
 scripts!(alarms, auth, connections, flags, keys, leases, locks, members, txn, utilities, watch);
 
-#[test]
-#[ignore = "needs etcdctl and etcdutl 3.7, which the nightly step `etcd` builds"]
-fn the_transcripts_are_those_of_the_real_etcdctl() {
-    let (folder, _) = originals();
-    for name in SCRIPTS {
-        let real = transcript(name, Program::Jangada, Some(&folder));
-        if std::env::var_os("REWRITE").is_some() {
-            std::fs::write(file(&format!("{name}.txt")), &real).expect("it can be written");
-        }
-        assert_equal(name, &recorded(name), &real);
-    }
-}
-
-#[test]
-#[ignore = "needs etcd, etcdctl and etcdutl 3.7, which the nightly step `etcd` builds"]
-fn the_real_etcdctl_prints_the_same_against_etcd() {
-    let (folder, etcd) = originals();
-    for name in SCRIPTS {
-        let real = transcript(name, Program::Etcd(etcd.clone()), Some(&folder));
-        assert_equal(name, &real, &transcript(name, Program::Etcd(etcd.clone()), None));
-    }
-}
-
-#[test]
-#[ignore = "takes two minutes, and needs etcdctl 3.7, which the nightly step `etcd` builds"]
-fn check_perf_prints_what_the_real_etcdctl_prints() {
-    let real = transcript("perf", Program::Jangada, Some(&originals().0));
-    assert!(real.contains("Throughput"), "{real}");
-    assert_equal("perf", &real, &transcript("perf", Program::Jangada, None));
-}
-
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/as_etcdctl/scripts").join(name)
 }
@@ -190,4 +159,39 @@ fn escaped(line: &[u8]) -> String {
         text.extend(chunk.invalid().iter().map(|byte| format!("<{byte:02x}>")));
     }
     text
+}
+
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs etcdctl and etcdutl 3.7, which the nightly step `etcd` builds"]
+    fn the_transcripts_are_those_of_the_real_etcdctl() {
+        let (folder, _) = originals();
+        for name in SCRIPTS {
+            let real = transcript(name, Program::Jangada, Some(&folder));
+            if std::env::var_os("REWRITE").is_some() {
+                std::fs::write(file(&format!("{name}.txt")), &real).expect("it can be written");
+            }
+            assert_equal(name, &recorded(name), &real);
+        }
+    }
+
+    #[test]
+    #[ignore = "needs etcd, etcdctl and etcdutl 3.7, which the nightly step `etcd` builds"]
+    fn the_real_etcdctl_prints_the_same_against_etcd() {
+        let (folder, etcd) = originals();
+        for name in SCRIPTS {
+            let real = transcript(name, Program::Etcd(etcd.clone()), Some(&folder));
+            assert_equal(name, &real, &transcript(name, Program::Etcd(etcd.clone()), None));
+        }
+    }
+
+    #[test]
+    #[ignore = "takes two minutes, and needs etcdctl 3.7, which the nightly step `etcd` builds"]
+    fn check_perf_prints_what_the_real_etcdctl_prints() {
+        let real = transcript("perf", Program::Jangada, Some(&originals().0));
+        assert!(real.contains("Throughput"), "{real}");
+        assert_equal("perf", &real, &transcript("perf", Program::Jangada, None));
+    }
 }

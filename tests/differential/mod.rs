@@ -126,17 +126,6 @@ fn shorten(value: &impl std::fmt::Debug) -> String {
 
 #[test]
 #[ignore = "long"]
-fn jangada_answers_as_etcd_does() {
-    third_party::compare_with_etcds(LIMIT, async |etcd| {
-        println!("against etcd {}", etcd.version);
-        let (_reference, mut theirs) = reference(etcd).await;
-        let (_cluster, mut ours) = ours().await;
-        compare(seed(), etcd, &mut theirs, &mut ours).await;
-    });
-}
-
-#[test]
-#[ignore = "long"]
 fn the_gateway_answers_as_etcds_does() {
     third_party::compare_with_etcds(LIMIT, async |etcd| {
         let (reference, _) = reference(etcd).await;
@@ -202,4 +191,19 @@ fn large_streams_have_the_shape_of_etcds() {
         let ours = Plan::like(etcd, 1).flag("memory-budget", 64 << 20).start().await;
         streams::compare(&etcd.version, &theirs, &ours).await;
     });
+}
+
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "too long for every change"]
+    fn jangada_answers_as_etcd_does() {
+        third_party::compare_with_etcds(LIMIT, async |etcd| {
+            println!("against etcd {}", etcd.version);
+            let (_reference, mut theirs) = reference(etcd).await;
+            let (_cluster, mut ours) = ours().await;
+            compare(seed(), etcd, &mut theirs, &mut ours).await;
+        });
+    }
 }

@@ -21,19 +21,23 @@ fn etcdctl_check_datascale_reads_memory_from_the_metrics() {
     });
 }
 
-#[test]
-#[ignore = "long"]
-fn etcdctl_measures_puts_for_a_minute() {
-    let etcdctls = third_party::etcdctls();
-    let Some(program) = etcdctls.last() else { return third_party::skip("etcdctl") };
-    run(LIMIT, async {
-        let cluster = Cluster::three().await;
-        let words = ["check", "perf", "--load=s", "--prefix=check/", "--command-timeout=120s"];
-        let printed = etcdctl(program, &addresses(&cluster), &words);
-        let text = format!("{}{}", printed.out, printed.error);
-        for said in ["Throughput is", "Slowest request took", "Stddev is"] {
-            assert!(text.contains(said), "{text}");
-        }
-        assert!(!text.contains("FAIL: too many errors"), "{text}");
-    });
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "too long for every change"]
+    fn etcdctl_measures_puts_for_a_minute() {
+        let etcdctls = third_party::etcdctls();
+        let Some(program) = etcdctls.last() else { return third_party::skip("etcdctl") };
+        run(LIMIT, async {
+            let cluster = Cluster::three().await;
+            let words = ["check", "perf", "--load=s", "--prefix=check/", "--command-timeout=120s"];
+            let printed = etcdctl(program, &addresses(&cluster), &words);
+            let text = format!("{}{}", printed.out, printed.error);
+            for said in ["Throughput is", "Slowest request took", "Stddev is"] {
+                assert!(text.contains(said), "{text}");
+            }
+            assert!(!text.contains("FAIL: too many errors"), "{text}");
+        });
+    }
 }

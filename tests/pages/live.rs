@@ -637,23 +637,6 @@ fn the_page_is_read_only_closed_to_other_origins_and_can_be_switched_off() {
     });
 }
 
-/// The numbers for `docs/operating/ui.md`. `JANGADA_BINARY` is the build's absolute path, and
-/// `JANGADA_SECONDS` the duration of each measurement.
-#[test]
-#[ignore = "a benchmark"]
-fn benchmark() {
-    let program = std::env::var_os("JANGADA_BINARY").map(PathBuf::from);
-    let program = program.map_or(Program::Jangada, Program::JangadaAt);
-    let seconds = std::env::var("JANGADA_SECONDS").map_or(Ok(10), |text| text.parse());
-    let period = Duration::from_secs(seconds.expect("JANGADA_SECONDS is a whole number"));
-    run(LIMIT + 100 * period, async {
-        let browser = Browser::start().await.expect("the benchmark needs Chromium");
-        let mut cluster = Plan::new(program, 3).start().await;
-        measure_failover(&browser, &mut cluster).await;
-        measure_cost(&browser, &mut cluster, period).await;
-    });
-}
-
 fn spread(mut values: Vec<f64>) -> String {
     values.sort_by(f64::total_cmp);
     let [lowest, median, highest] = [0, values.len() / 2, values.len() - 1].map(|at| values[at]);
@@ -743,5 +726,26 @@ async fn measure_cost(browser: &Browser, cluster: &mut Cluster, period: Duration
         let added = with_page.iter().zip(&percents[0]).map(|(with, without)| with - without);
         let view = view.split('?').next().unwrap_or_default();
         println!("  {:<24} {}", format!("added by the view {view}"), spread(added.collect()));
+    }
+}
+
+mod nightly {
+    use super::*;
+
+    /// The numbers for `docs/operating/ui.md`. `JANGADA_BINARY` is the build's absolute path, and
+    /// `JANGADA_SECONDS` the duration of each measurement.
+    #[test]
+    #[ignore = "a benchmark"]
+    fn benchmark() {
+        let program = std::env::var_os("JANGADA_BINARY").map(PathBuf::from);
+        let program = program.map_or(Program::Jangada, Program::JangadaAt);
+        let seconds = std::env::var("JANGADA_SECONDS").map_or(Ok(10), |text| text.parse());
+        let period = Duration::from_secs(seconds.expect("JANGADA_SECONDS is a whole number"));
+        run(LIMIT + 100 * period, async {
+            let browser = Browser::start().await.expect("the benchmark needs Chromium");
+            let mut cluster = Plan::new(program, 3).start().await;
+            measure_failover(&browser, &mut cluster).await;
+            measure_cost(&browser, &mut cluster, period).await;
+        });
     }
 }

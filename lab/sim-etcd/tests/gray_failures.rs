@@ -80,33 +80,6 @@ fn a_diverged_state_machine_is_detected_and_repaired() {
 }
 
 #[test]
-#[ignore = "long"]
-fn a_partial_snapshot_of_a_diverged_state_is_not_resumed() {
-    let rates = FaultRates::none()
-        .with(Fault::MachineErred, 400_000)
-        .with(Fault::MembersChanged, 50_000)
-        .with(Fault::ConnectionReset, 10_000)
-        .with(Fault::LeadershipMoved, 60_000);
-    let options = options(rates, |member| {
-        member.trailing_bytes_max = 0;
-        // Slow transfers make it likely that a divergence is detected during one.
-        member.snapshot_bytes_per_second = 70_000;
-    });
-    // Compactions are rare, because a transfer that resumes at another sender restarts after one.
-    // The state stays small, so that some transfers finish in time.
-    let load = StoreLoad {
-        clients: 20,
-        think_us_max: 2_000,
-        puts_of_hundred: 99,
-        puts_max: 700,
-        ..StoreLoad::default()
-    };
-    let found =
-        (0..600).find(|seed| store_under(&load, *seed, &options).operator_actions.found_out > 0);
-    assert!(found.is_some(), "no part of a wrong state was ever turned down");
-}
-
-#[test]
 fn a_full_disk_rejects_no_write_at_other_members() {
     let rates = FaultRates::none().with(Fault::DiskFull, 10_000);
     let (mut raised, mut refused, mut faults) = (0, 0, FaultCounts::default());
@@ -138,4 +111,35 @@ fn disks_are_corrupted_during_membership_changes() {
     let (operator_actions, faults) = store(8, &options(rates, |_| {}));
     assert!(operator_actions.changes > 4, "{operator_actions}");
     assert!(faults.of(Fault::SectorSpoiled) > 5, "{faults}");
+}
+
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "too long for every change"]
+    fn a_partial_snapshot_of_a_diverged_state_is_not_resumed() {
+        let rates = FaultRates::none()
+            .with(Fault::MachineErred, 400_000)
+            .with(Fault::MembersChanged, 50_000)
+            .with(Fault::ConnectionReset, 10_000)
+            .with(Fault::LeadershipMoved, 60_000);
+        let options = options(rates, |member| {
+            member.trailing_bytes_max = 0;
+            // Slow transfers make it likely that a divergence is detected during one.
+            member.snapshot_bytes_per_second = 70_000;
+        });
+        // Compactions are rare, because a transfer that resumes at another sender restarts after one.
+        // The state stays small, so that some transfers finish in time.
+        let load = StoreLoad {
+            clients: 20,
+            think_us_max: 2_000,
+            puts_of_hundred: 99,
+            puts_max: 700,
+            ..StoreLoad::default()
+        };
+        let found = (0..600)
+            .find(|seed| store_under(&load, *seed, &options).operator_actions.found_out > 0);
+        assert!(found.is_some(), "no part of a wrong state was ever turned down");
+    }
 }

@@ -26,53 +26,6 @@ fn simulate(
     (result, clients)
 }
 
-#[test]
-#[ignore = "long"]
-fn histories_are_linearizable_with_random_faults() {
-    let first = variable("JANGADA_SIM_SEED").unwrap_or(0);
-    let seeds = variable("JANGADA_SIM_SEEDS").unwrap_or(80);
-    let mut faults = FaultCounts::default();
-    let (mut puts, mut reads, mut compactions) = (0, 0, 0);
-    let (mut cache_misses, mut defragmentations) = (0, 0);
-    for seed in first..first + seeds {
-        let mut choices = Choices::of_seed(seed);
-        let rates = FaultRates::swarm(&mut choices, &FAULTS);
-        // Every fourth seed is shorter, so that the search can check its history as well.
-        let (seconds, judges) = match seed % 4 {
-            0 => (4, Judges::ByRevisionAndSearch),
-            _ => (10, Judges::ByRevision),
-        };
-        let load = StoreLoad { judges, ..StoreLoad::default() };
-        let (result, clients) = simulate(choices, rates, seconds, load);
-        let report = result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
-        faults.add(&report.faults);
-        puts += clients.puts();
-        reads += clients.reads();
-        compactions += clients.compactions();
-        cache_misses += clients.cache_misses();
-        defragmentations += clients.defragmentations();
-    }
-    println!("{seeds} seeds, {puts} puts, {reads} reads, {compactions} compactions; {faults}");
-    println!("{cache_misses} cache misses, {defragmentations} defragmentations");
-    if seeds < 80 {
-        return;
-    }
-    assert!(puts > 0 && reads > 0 && compactions > 0 && cache_misses > 0 && defragmentations > 0);
-    for fault in FAULTS.into_iter().filter(|fault| !fault.needs_api() && !fault.needs_worker()) {
-        // A fault that is still missing gets runs of its own, with the restarts that reveal it.
-        for seed in 0..40 {
-            if faults.of(fault) > 0 {
-                break;
-            }
-            let rates = FaultRates::none().with(Fault::ProcessKilled, 20_000);
-            let rates = rates.with(fault, fault.rate_max());
-            let (result, _) = simulate(Choices::of_seed(seed), rates, 10, StoreLoad::default());
-            faults.add(&result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}")).faults);
-        }
-        assert!(faults.of(fault) > 0, "{} never happened: {faults}", fault.name());
-    }
-}
-
 /// The server runs its store inline. It stands here for any state machine that persists its state
 /// and streams its snapshots.
 #[test]
@@ -94,38 +47,6 @@ fn histories_are_linearizable_with_the_store_on_a_slow_worker() {
     }
     println!("{slow} slow calls, {snapshots} snapshots");
     assert!(slow > 0 && snapshots > 0);
-}
-
-/// The other members continue meanwhile, and no acknowledged write is lost.
-#[test]
-#[ignore = "long"]
-fn corruption_is_repaired_and_every_member_recovers() {
-    let seeds = variable("JANGADA_SIM_SEEDS").unwrap_or(60);
-    let (mut corruption, mut recovered) = (CorruptionCounts::default(), 0);
-    for seed in 0..seeds {
-        let rates = FaultRates::none()
-            .with(Fault::BitFlipped, 700_000)
-            .with(Fault::ProcessKilled, 20_000)
-            .with(Fault::PowerLost, 20_000);
-        let (result, _) = simulate(Choices::of_seed(seed), rates, 6, StoreLoad::default());
-        let report = result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
-        corruption.add(&report.corruption);
-        recovered += report.operator_actions.recovered;
-    }
-    println!("{corruption}; {recovered} recovered");
-    if seeds < 60 {
-        return;
-    }
-    let CorruptionCounts { below, above, repaired, refused, .. } = corruption;
-    for (what, count) in
-        [("below", below), ("above", above), ("mended", repaired), ("recovered", recovered)]
-    {
-        assert!(count > 0, "{what} never happened: {corruption}");
-    }
-    assert_eq!(
-        refused, 0,
-        "a member that has others to repair the corruption stays up: {corruption}"
-    );
 }
 
 #[test]
@@ -155,4 +76,91 @@ fn ten_thousand_puts_with_faults_are_deterministic() {
         report
     };
     assert_eq!(once(), once());
+}
+
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "too long for every change"]
+    fn histories_are_linearizable_with_random_faults() {
+        let first = variable("JANGADA_SIM_SEED").unwrap_or(0);
+        let seeds = variable("JANGADA_SIM_SEEDS").unwrap_or(80);
+        let mut faults = FaultCounts::default();
+        let (mut puts, mut reads, mut compactions) = (0, 0, 0);
+        let (mut cache_misses, mut defragmentations) = (0, 0);
+        for seed in first..first + seeds {
+            let mut choices = Choices::of_seed(seed);
+            let rates = FaultRates::swarm(&mut choices, &FAULTS);
+            // Every fourth seed is shorter, so that the search can check its history as well.
+            let (seconds, judges) = match seed % 4 {
+                0 => (4, Judges::ByRevisionAndSearch),
+                _ => (10, Judges::ByRevision),
+            };
+            let load = StoreLoad { judges, ..StoreLoad::default() };
+            let (result, clients) = simulate(choices, rates, seconds, load);
+            let report = result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+            faults.add(&report.faults);
+            puts += clients.puts();
+            reads += clients.reads();
+            compactions += clients.compactions();
+            cache_misses += clients.cache_misses();
+            defragmentations += clients.defragmentations();
+        }
+        println!("{seeds} seeds, {puts} puts, {reads} reads, {compactions} compactions; {faults}");
+        println!("{cache_misses} cache misses, {defragmentations} defragmentations");
+        if seeds < 80 {
+            return;
+        }
+        assert!(
+            puts > 0 && reads > 0 && compactions > 0 && cache_misses > 0 && defragmentations > 0
+        );
+        for fault in FAULTS.into_iter().filter(|fault| !fault.needs_api() && !fault.needs_worker())
+        {
+            // A fault that is still missing gets runs of its own, with the restarts that reveal it.
+            for seed in 0..40 {
+                if faults.of(fault) > 0 {
+                    break;
+                }
+                let rates = FaultRates::none().with(Fault::ProcessKilled, 20_000);
+                let rates = rates.with(fault, fault.rate_max());
+                let (result, _) = simulate(Choices::of_seed(seed), rates, 10, StoreLoad::default());
+                faults
+                    .add(&result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}")).faults);
+            }
+            assert!(faults.of(fault) > 0, "{} never happened: {faults}", fault.name());
+        }
+    }
+
+    /// The other members continue meanwhile, and no acknowledged write is lost.
+    #[test]
+    #[ignore = "too long for every change"]
+    fn corruption_is_repaired_and_every_member_recovers() {
+        let seeds = variable("JANGADA_SIM_SEEDS").unwrap_or(60);
+        let (mut corruption, mut recovered) = (CorruptionCounts::default(), 0);
+        for seed in 0..seeds {
+            let rates = FaultRates::none()
+                .with(Fault::BitFlipped, 700_000)
+                .with(Fault::ProcessKilled, 20_000)
+                .with(Fault::PowerLost, 20_000);
+            let (result, _) = simulate(Choices::of_seed(seed), rates, 6, StoreLoad::default());
+            let report = result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+            corruption.add(&report.corruption);
+            recovered += report.operator_actions.recovered;
+        }
+        println!("{corruption}; {recovered} recovered");
+        if seeds < 60 {
+            return;
+        }
+        let CorruptionCounts { below, above, repaired, refused, .. } = corruption;
+        for (what, count) in
+            [("below", below), ("above", above), ("mended", repaired), ("recovered", recovered)]
+        {
+            assert!(count > 0, "{what} never happened: {corruption}");
+        }
+        assert_eq!(
+            refused, 0,
+            "a member that has others to repair the corruption stays up: {corruption}"
+        );
+    }
 }

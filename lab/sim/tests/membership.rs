@@ -37,12 +37,16 @@ fn hold(first: u64, seeds: u64, allowed: &[Fault]) {
 }
 
 #[test]
-#[ignore = "long"]
-fn members_change_and_leaders_move_and_nothing_is_lost() {
-    hold(0, 20, &[]);
-}
-
-#[test]
 fn members_change_despite_random_faults() {
     hold(1_000, 40, &FAULTS);
+}
+
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "too long for every change"]
+    fn members_change_and_leaders_move_and_nothing_is_lost() {
+        hold(0, 20, &[]);
+    }
 }

@@ -113,37 +113,6 @@ impl Drop for Member {
     }
 }
 
-#[test]
-#[ignore = "starts processes and measures their memory; .ci/nightly runs it with 3 GB"]
-fn a_large_state_is_saved_sent_and_loaded_without_a_second_copy() {
-    match env::var("JANGADA_STATE_ROLE").as_deref() {
-        Ok("sender") => return run_sender(),
-        Ok("receiver") => return run_receiver(),
-        _ => {}
-    }
-    let folder = tempfile::tempdir().unwrap();
-    let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let addresses = listeners.map(|listener| listener.local_addr().unwrap().to_string());
-    let [mut sender, mut receiver] = ["sender", "receiver"].map(|role| {
-        let mut command = process::Command::new(env::current_exe().unwrap());
-        command.args([NAME, "--exact", "--ignored", "--nocapture"]).stdin(Stdio::piped());
-        command.env("JANGADA_STATE_ROLE", role);
-        command.env("JANGADA_STATE_DIRECTORY", folder.path().join(role));
-        command.env("JANGADA_STATE_SENDER", &addresses[0]);
-        command.env("JANGADA_STATE_RECEIVER", &addresses[1]);
-        Member(command.spawn().unwrap())
-    });
-    let deadline = Instant::now() + HANG;
-    while receiver.has_succeeded().is_none() {
-        assert_eq!(sender.has_succeeded(), None, "the sender has ended early");
-        assert!(Instant::now() < deadline, "the members hang");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    assert_eq!(receiver.has_succeeded(), Some(true), "the receiver has failed");
-    drop(sender.0.stdin.take());
-    assert!(until("the sender's end", || sender.has_succeeded()), "the sender has failed");
-}
-
 /// The first save is due after a megabyte of writes, and so only once the table is filled.
 fn builder(id: u64) -> ConfigBuilder {
     Config::builder(NodeId(id), variable("JANGADA_STATE_DIRECTORY"))
@@ -241,4 +210,39 @@ fn check_peak_memory(role: &str) {
         (peak / 1_000_000, state / 1_000_000, peak as f64 / state as f64);
     println!("{role}: peak memory {peak_mb} MB for a state of {state_mb} MB ({ratio:.3} times)");
     assert!(peak <= state + FIXED_BYTES.max(state / 10), "the {role} has used too much memory");
+}
+
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "starts processes and measures their memory; .ci/nightly runs it with 3 GB"]
+    fn a_large_state_is_saved_sent_and_loaded_without_a_second_copy() {
+        match env::var("JANGADA_STATE_ROLE").as_deref() {
+            Ok("sender") => return run_sender(),
+            Ok("receiver") => return run_receiver(),
+            _ => {}
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let addresses = listeners.map(|listener| listener.local_addr().unwrap().to_string());
+        let [mut sender, mut receiver] = ["sender", "receiver"].map(|role| {
+            let mut command = process::Command::new(env::current_exe().unwrap());
+            command.args([NAME, "--exact", "--ignored", "--nocapture"]).stdin(Stdio::piped());
+            command.env("JANGADA_STATE_ROLE", role);
+            command.env("JANGADA_STATE_DIRECTORY", folder.path().join(role));
+            command.env("JANGADA_STATE_SENDER", &addresses[0]);
+            command.env("JANGADA_STATE_RECEIVER", &addresses[1]);
+            Member(command.spawn().unwrap())
+        });
+        let deadline = Instant::now() + HANG;
+        while receiver.has_succeeded().is_none() {
+            assert_eq!(sender.has_succeeded(), None, "the sender has ended early");
+            assert!(Instant::now() < deadline, "the members hang");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        assert_eq!(receiver.has_succeeded(), Some(true), "the receiver has failed");
+        drop(sender.0.stdin.take());
+        assert!(until("the sender's end", || sender.has_succeeded()), "the sender has failed");
+    }
 }

@@ -330,16 +330,21 @@ fn a_peer_that_needs_purged_entries_installs_a_snapshot() {
     assert!(broken.script.contains("> install 2 "), "{broken}");
 }
 
-#[test]
-#[ignore = "long"]
-fn small_preset_has_no_violation() {
-    let mut states = 0;
-    for Scope { name, bounds, .. } in Preset::Small.scopes(None) {
-        let options = Options { threads: 2, liveness_one_in: 7, ..Options::new(bounds) };
-        let report = check(&options, |_| Next::Go).unwrap_or_else(|bad| panic!("{name}: {bad}"));
-        assert_eq!(report.coverage, Coverage::Exhausted, "{name}");
-        assert!(report.progress.liveness_checks > 0, "{name} is checked for liveness");
-        states += report.progress.states;
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "too long for every change"]
+    fn small_preset_has_no_violation() {
+        let mut states = 0;
+        for Scope { name, bounds, .. } in Preset::Small.scopes(None) {
+            let options = Options { threads: 2, liveness_one_in: 7, ..Options::new(bounds) };
+            let report =
+                check(&options, |_| Next::Go).unwrap_or_else(|bad| panic!("{name}: {bad}"));
+            assert_eq!(report.coverage, Coverage::Exhausted, "{name}");
+            assert!(report.progress.liveness_checks > 0, "{name} is checked for liveness");
+            states += report.progress.states;
+        }
+        assert!(states > 100_000, "{states} states are few");
     }
-    assert!(states > 100_000, "{states} states are few");
 }
