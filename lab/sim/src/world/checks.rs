@@ -13,7 +13,6 @@ use jangada_raft::{LogId, NodeId, Raft, RoleKind, SoftState};
 use jangada_wal::LastApplied;
 
 use crate::application::Application;
-use crate::faults::Fault;
 use crate::invariants::Violation;
 use crate::world::{ScheduledEvent, World};
 
@@ -92,7 +91,12 @@ impl<A: Application> World<A> {
             let configuration = raft.configuration().clone();
             let log_id = LogId { index, term };
             let is_new = self.invariants.record_configuration(log_id, &configuration);
-            if is_new && self.counts.of(Fault::MembershipRequested) > 0 {
+            if is_new {
+                // A leader also makes configurations that nobody has asked for. On the way from the
+                // voters 1, 2, 3 to 7, 8, 9, it promotes 8 alone if 7 and 9 are silent. Corrupting
+                // both 3 and 8 would then leave no majority, although each is a minority of the
+                // voters before or after the change.
+                //
                 // A target configuration counts as well. It comes into force without another
                 // request, once its learner has caught up.
                 for voters in [&configuration.voters, &configuration.pending_voters] {
