@@ -49,7 +49,7 @@ fn an_impossible_membership_is_rejected_locally() {
         harness.observed,
         [Observed::Changed(1, impossible), Observed::Changed(2, impossible)]
     );
-    assert_eq!(put_to(&harness, TWO), []);
+    assert!(put_to(&harness, TWO).is_empty());
 }
 
 #[test]
