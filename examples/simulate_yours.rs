@@ -1,7 +1,7 @@
 //! Tests your own state machine in a simulated world with every kind of fault.
 //!
-//! `cargo run --release -p jangada-sim --example simulate_yours` finds the bug in this one and
-//! shrinks the run. With `-- mended`, every seed passes.
+//! `cargo run --release --manifest-path lab/sim/Cargo.toml --example simulate_yours` finds the bug
+//! in this one and shrinks the run. With `-- mended`, every seed passes.
 //!
 //! In your own package, add `jangada-sim` to `dev-dependencies` and call [`Simulation::test`].
 

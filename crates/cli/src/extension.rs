@@ -12,7 +12,7 @@ use clap::{CommandFactory, Subcommand};
 use crate::arguments::Arguments;
 pub use crate::arguments::{Client, Format};
 pub use crate::client::access::Access;
-use crate::dev::cluster_file::ClusterFile;
+use crate::cluster_file::ClusterFile;
 pub use crate::failure::Failure;
 pub use crate::output::{print_json, print_table};
 

@@ -15,6 +15,7 @@ mod output;
 mod allocator;
 mod arguments;
 mod client;
+mod cluster_file;
 mod commands;
 mod dev;
 mod discovery_service;

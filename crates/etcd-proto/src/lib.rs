@@ -3,8 +3,9 @@
 //! This crate only describes the wire format, and has no logic. The server converts the messages
 //! into the types of its store.
 //!
-//! The other modules are generated and committed, so that a build needs no generator. The test
-//! `tests/generated.rs` generates them again and compares. With `JANGADA_REWRITE=1` it writes them.
+//! The other modules are generated and committed, so that a build needs no generator. A test in the
+//! repository (`lab/generated`) generates them again and compares, or writes them if
+//! `JANGADA_REWRITE` is set.
 
 /// Describes all messages and services, as an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!("../proto/descriptors.bin");

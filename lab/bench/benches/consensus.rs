@@ -1,7 +1,7 @@
 //! The leader's time and allocations for one replicated batch.
 //!
 //! ```text
-//! cargo bench -p jangada-bench --bench consensus
+//! cargo bench-lab --bench consensus
 //! ```
 //!
 //! The baseline only tracks match indexes and the commit index.

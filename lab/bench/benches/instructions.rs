@@ -1,8 +1,8 @@
 //! Instruction counts of the hot paths. Unlike times, they do not depend on the host's load.
 //!
 //! ```text
-//! cargo bench -p jangada-bench --bench instructions              # fails if a number has risen
-//! cargo bench -p jangada-bench --bench instructions -- --update  # stores the present numbers
+//! cargo bench-lab --bench instructions              # fails if a number has risen
+//! cargo bench-lab --bench instructions -- --update  # stores the present numbers
 //! ```
 //!
 //! Each path runs under valgrind with two round counts, and the difference removes the start-up

@@ -1,7 +1,7 @@
 //! What the typed layer costs: the same counters with serde's commands, and with bytes by hand.
 //!
 //! ```text
-//! cargo bench -p jangada-bench --bench layers -- [--clients 1024] [--dir DIRECTORY]
+//! cargo bench-lab --bench layers -- [--clients 1024] [--dir DIRECTORY]
 //! ```
 //!
 //! Three members run in this process, each with its state machine on a worker. They keep their logs

@@ -1,7 +1,7 @@
 //! The log's entries, bytes and syncs per second.
 //!
 //! ```text
-//! cargo bench -p jangada-bench --bench log -- [--dir DIRECTORY]
+//! cargo bench-lab --bench log -- [--dir DIRECTORY]
 //! ```
 //!
 //! The baseline overwrites a file and calls fdatasync. The growing file shows a log without

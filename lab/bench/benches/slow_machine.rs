@@ -1,7 +1,7 @@
 //! How a five-second query or command on the leader affects three networked members.
 //!
 //! ```text
-//! cargo bench -p jangada-bench --bench slow_machine -- --runs 3
+//! cargo bench-lab --bench slow_machine -- --runs 3
 //! ```
 //!
 //! The baselines are the time before the slow call, and an inline state machine. The slow call

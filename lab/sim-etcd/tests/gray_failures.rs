@@ -129,8 +129,8 @@ mod nightly {
             // Slow transfers make it likely that a divergence is detected during one.
             member.snapshot_bytes_per_second = 70_000;
         });
-        // Compactions are rare, because a transfer that resumes at another sender restarts after one.
-        // The state stays small, so that some transfers finish in time.
+        // Compactions are rare, because a transfer that resumes at another sender restarts after
+        // one. The state stays small, so that some transfers finish in time.
         let load = StoreLoad {
             clients: 20,
             think_us_max: 2_000,

@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::cluster_file::ClusterFile;
 use super::plan::{Plan, Protocol};
+use crate::cluster_file::ClusterFile;
 use crate::failure::Failure;
 
 #[derive(Clone, Debug)]
@@ -98,7 +98,7 @@ fn refuse_other_members(file: &ClusterFile, plan: &Plan) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dev::cluster_file::DevMember;
+    use crate::cluster_file::DevMember;
 
     fn plan(count: u16) -> Plan {
         Plan::new(count, 2379).expect("they fit")

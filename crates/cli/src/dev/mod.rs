@@ -7,7 +7,6 @@
 //! 2. No member outlives this process, however that ends.
 
 mod child;
-pub(crate) mod cluster_file;
 mod folder;
 mod health;
 mod plan;
@@ -20,11 +19,11 @@ use std::time::{Duration, Instant};
 use crate::arguments::{self, Dev};
 use crate::client::Client;
 use crate::client::leader::leader_among;
+use crate::cluster_file::{ClusterFile, DevMember};
 use crate::failure::Failure;
 use crate::signals::{Signals, Wake};
 use crate::zookeeper;
 use child::Child;
-use cluster_file::{ClusterFile, DevMember};
 use folder::Folder;
 use plan::{Plan, Protocol};
 

@@ -56,7 +56,7 @@ impl<'a> Audited<'a> {
         let Some(log) = log.filter(|_| caller.identity != Identity::Member) else {
             return Ok(Audited { log: None, user: None, remote: None, actions: Vec::new() });
         };
-        let user = plan.user.as_ref().map(|it| it.user.clone());
+        let user = plan.user.as_ref().map(|account| account.user.clone());
         let cleared = plan.cleared(&RECORDED);
         let cleared = cleared.filter(|(start, end)| log.prefixes().covers_range(start, Some(end)));
         let mut actions: Vec<Action> = cleared

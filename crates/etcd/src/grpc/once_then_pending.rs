@@ -43,6 +43,6 @@ impl OnceThenPending {
 
 impl std::fmt::Debug for OnceThenPending {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Standing(message sent: {})", self.message.is_none())
+        write!(f, "OnceThenPending(message sent: {})", self.message.is_none())
     }
 }

@@ -40,8 +40,10 @@ type Response = http::Response<UnsyncBoxBody<Bytes, io::Error>>;
 
 pub(super) async fn serve(front: ZooKeeperFront, connection: Connection) -> io::Result<()> {
     let Connection { stream, client, slot, stopping } = connection;
-    let address = client.remote.map_or(Ipv4Addr::LOCALHOST.into(), |it| it.ip().to_canonical());
-    let (front, share) = (&front, slot.share());
+    let address =
+        client.remote.map_or(Ipv4Addr::LOCALHOST.into(), |remote| remote.ip().to_canonical());
+    let front = &front;
+    let share = slot.share();
     let respond =
         hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
             Ok::<_, Infallible>(route(front, &request.map(drop), address, share).await)

@@ -61,7 +61,7 @@ impl<M: StateMachine> Groups<M> {
 
     /// The handle of this host's member of a group. Its [`Status`](crate::raw::Status) and its
     /// [`Membership`](crate::raw::Membership) show member IDs, which
-    /// [`host_of`](crate::host_of) turns into host IDs.
+    /// [`host_of`](crate::driver::host_of) turns into host IDs.
     ///
     /// # Errors
     /// As [`crate::Groups::get`].
