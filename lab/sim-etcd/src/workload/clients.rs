@@ -487,7 +487,7 @@ impl Workload {
             world.write_succeeded(pending.member);
         }
         pending.features.join(learned.response_features);
-        if answered.slices {
+        if answered.slices && matches!(*pending.request, Request::Range(_)) {
             pending.features.add(Feature::Sliced);
         }
         if let Request::Login(name, _) = &*pending.request {

@@ -126,7 +126,8 @@ pub struct Answered {
     /// If the call has waited for another thread: the last applied entry and the term when it
     /// arrived. A read of keys may take its state before that wait, or after it.
     pub offloaded_since: Option<(Index, u64)>,
-    /// Whether building the response took more than one iteration.
+    /// Whether the call went to another thread more than once. A range does so for each further
+    /// slice that needs the disk, and commands may be applied between its slices.
     pub slices: bool,
     /// Whether the disk of the responding member is corrupted.
     pub corrupted: bool,
@@ -152,9 +153,8 @@ struct Call {
     begun: Option<(Index, u64)>,
     /// The same when it was first polled.
     arrived: Option<(Index, u64)>,
-    is_offloaded: bool,
-    /// Whether it yielded while it built its response.
-    slices: bool,
+    /// How many of its polls have handed work to another thread.
+    offloads: u32,
 }
 
 /// The server side of one running process of a member.
@@ -474,16 +474,7 @@ impl Service {
     /// Polls `future` as a call to this process, from the next turn on.
     pub(crate) fn begin(&mut self, id: CallId, member: NodeId, boot_id: u64, future: Answering) {
         let waker = Waker::from(Arc::new(CallWaker { call: id, ready: Arc::clone(&self.ready) }));
-        let call = Call {
-            member,
-            boot_id,
-            future,
-            waker,
-            begun: None,
-            arrived: None,
-            is_offloaded: false,
-            slices: false,
-        };
+        let call = Call { member, boot_id, future, waker, begun: None, arrived: None, offloads: 0 };
         self.calls.insert(id, call);
         lock(&self.ready.calls).push(id);
     }
@@ -774,7 +765,7 @@ impl Service {
         let proposed_before = process.pending.proposed_last();
         self.timer.has_offloaded.store(false, Ordering::Relaxed);
         let polled = call.future.as_mut().poll(&mut Context::from_waker(&call.waker));
-        call.is_offloaded |= self.timer.has_offloaded.load(Ordering::Relaxed);
+        call.offloads += u32::from(self.timer.has_offloaded.load(Ordering::Relaxed));
         let sequence = process.pending.proposed_last();
         if proposed_before < sequence {
             let proposal_id = ProposalId { boot_id: process.number, sequence };
@@ -782,15 +773,14 @@ impl Service {
         }
         let begun = *call.begun.get_or_insert((applied, status.soft_state.term.0));
         let offloaded_since =
-            Some(*call.arrived.get_or_insert(begun)).filter(|_| call.is_offloaded);
+            Some(*call.arrived.get_or_insert(begun)).filter(|_| call.offloads > 0);
         let Poll::Ready(result) = polled else {
             // A call that wakes itself is still building its response.
             let goes_on = lock(&self.ready.calls).last() == Some(&id);
             call.begun = goes_on.then_some(begun);
-            call.slices |= goes_on;
             return;
         };
-        let (member, number, slices) = (call.member, process.number, call.slices);
+        let (member, number, slices) = (call.member, process.number, call.offloads > 1);
         self.calls.remove(&id);
         let disk = world.disk(member);
         // Responses of a diverged state machine do not count either.
