@@ -62,13 +62,31 @@ async fn fill(cluster: &Cluster, members: usize) {
 }
 
 /// Deletes all keys, and compacts their history.
+///
+/// The member holds back further writes until its storage engine has caught up with the deletions.
+/// On a busy machine that outlasts a request, so requests are repeated. A refusal for lack of space
+/// fails the test.
 async fn empty(client: &mut Client) {
-    let (key, range_end) = ("keys/".into(), "keys0".into());
-    let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
-    let response = client.delete_range(delete).await.expect("deletions go on");
+    let delete =
+        pb::DeleteRangeRequest { key: "keys/".into(), range_end: "keys0".into(), prev_kv: false };
+    let response = until(async || unless_late(client.delete_range(delete.clone()).await)).await;
     let revision = response.header.expect("every answer has a header").revision;
     let compaction = pb::CompactionRequest { revision, physical: true };
-    client.compact(compaction).await.expect("compactions go on");
+    until(async || match client.compact(compaction).await {
+        // An attempt that has timed out may have compacted all the same.
+        Err(status) if status.code() == Code::OutOfRange => Some(()),
+        result => unless_late(result).map(drop),
+    })
+    .await;
+}
+
+/// Returns the response, or `None` if the request has timed out. Panics on any other error.
+fn unless_late<T>(result: Result<T, Status>) -> Option<T> {
+    match result {
+        Ok(response) => Some(response),
+        Err(status) if matches!(status.code(), Code::DeadlineExceeded | Code::Unavailable) => None,
+        Err(status) => panic!("deletions and compactions must go on: {status}"),
+    }
 }
 
 async fn alarms(cluster: &Cluster, member: usize) -> Vec<String> {
@@ -133,7 +151,7 @@ fn the_memory_of_a_burst_goes_back_to_the_system() {
         assert!(burst > 100 << 20, "the keys took only {burst} bytes");
         empty(client).await;
         // A compaction keeps the deletions of its own revision.
-        client.put_key("keys/last", "v").await.unwrap();
+        until(async || client.put_key("keys/last", "v").await.ok()).await;
         empty(client).await;
         until(async || (anonymous_bytes(&mut cluster) < before + burst / 3).then_some(())).await;
     });
