@@ -1,5 +1,5 @@
-//! Writes the initial inputs of the corpora to `corpus/<target>/` in this package: `cargo run -p
-//! jangada-fuzz --example seeds`.
+//! Writes the initial inputs of the corpora to `corpus/<target>/` in this package:
+//! `cargo run --manifest-path lab/fuzz/Cargo.toml --example seeds`.
 
 use std::path::Path;
 
