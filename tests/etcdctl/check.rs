@@ -34,7 +34,8 @@ mod nightly {
             let words = ["check", "perf", "--load=s", "--prefix=check/", "--command-timeout=120s"];
             let printed = etcdctl(program, &addresses(&cluster), &words);
             let text = format!("{}{}", printed.out, printed.error);
-            for said in ["Throughput is", "Slowest request took", "Stddev is"] {
+            // Whether each figure passes depends on the machine, and changes the words after it.
+            for said in [": Throughput ", ": Slowest request took ", ": Stddev "] {
                 assert!(text.contains(said), "{text}");
             }
             assert!(!text.contains("FAIL: too many errors"), "{text}");
