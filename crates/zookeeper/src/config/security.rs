@@ -43,12 +43,9 @@ pub(super) fn tls(
     }
 
     let own = own.ok_or_else(|| invalid(&name("keyStore.location"), "TLS needs it"))?;
-    let needs_trust = || {
-        invalid(
-            &name("trustStore.location"),
-            format!("TLS needs it, unless {prefix}.clientAuth=none"),
-        )
-    };
+    // Members always verify one another, so only the client port can do without a trust store.
+    let exception = if prefix == "ssl" { ", unless ssl.clientAuth=none" } else { "" };
+    let needs_trust = || invalid(&name("trustStore.location"), format!("TLS needs it{exception}"));
     let trusted = match &*client_auth {
         "none" if prefix == "ssl" => None,
         "" | "need" | "want" | "none" => Some(trusted.ok_or_else(needs_trust)?),

@@ -87,3 +87,11 @@ fn the_page_shows_no_nodes_by_default_where_clients_must_authenticate() {
         Browsing::Nobody
     );
 }
+
+#[test]
+fn only_the_client_port_is_advised_to_do_without_a_trust_store() {
+    let clients = refusal("secureClientPort=2\nssl.keyStore.location=a", "");
+    assert!(clients.contains("unless ssl.clientAuth=none"), "{clients}");
+    let peers = refusal("sslQuorum=true\nssl.quorum.keyStore.location=a", "");
+    assert!(peers.contains("trustStore.location") && !peers.contains("clientAuth"), "{peers}");
+}
