@@ -14,13 +14,13 @@ const PROGRAM: &str = "jangada-lab";
 #[derive(Subcommand, Debug)]
 pub(crate) enum Forwarded {
     /// Benchmark a cluster, of Jangada or of etcd.
-    #[command(disable_help_flag = true, after_help = "jangada bench --help lists the options.")]
+    #[command(disable_help_flag = true)]
     Bench(AnyWords),
     /// Simulate clusters on disks, networks and clocks that fail.
-    #[command(disable_help_flag = true, after_help = "jangada sim --help lists the options.")]
+    #[command(disable_help_flag = true)]
     Sim(AnyWords),
     /// Watch Raft in a browser, and break it.
-    #[command(disable_help_flag = true, after_help = "jangada play --help lists the options.")]
+    #[command(disable_help_flag = true)]
     Play(AnyWords),
 }
 

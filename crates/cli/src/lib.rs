@@ -71,7 +71,7 @@ fn run<E: Extension>(program: &OsString, words: Vec<OsString>) -> Result<(), Fai
     if let Some(flags) = server_flags(program, &words) {
         return server::run(flags.to_vec());
     }
-    let line = std::iter::once(program.clone()).chain(words);
+    let line = std::iter::once(program.clone()).chain(with_help_as_a_flag::<E>(words));
     let matches = extension::syntax::<E>().get_matches_from(line);
     if !matches.subcommand_name().is_some_and(E::has_subcommand) {
         let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
@@ -83,6 +83,17 @@ fn run<E: Extension>(program: &OsString, words: Vec<OsString>) -> Result<(), Fai
         prepare_connection(&mut client)?;
     }
     command.run(&client)
+}
+
+/// Turns `help sim faults` into `sim faults --help`, because only the program that runs a command
+/// of `E` knows its options and subcommands.
+fn with_help_as_a_flag<E: Extension>(mut words: Vec<OsString>) -> Vec<OsString> {
+    let topic = words.get(1).and_then(|word| word.to_str());
+    if topic.is_some_and(E::has_subcommand) && words[0] == "help" {
+        words.remove(0);
+        words.push("--help".into());
+    }
+    words
 }
 
 /// Runs one of this crate's own commands. `syntax` is that of the whole program, for completions.
@@ -185,6 +196,18 @@ mod tests {
         check("jangada", "--name a", Some("--name a"));
         check("jangada", "-name=a", Some("-name=a"));
         check("jangada", "--version", Some("--version"));
+    }
+
+    #[test]
+    fn help_on_a_command_of_the_lab_is_left_to_that_command() {
+        let rewritten = |line: &str| {
+            let words = line.split_whitespace().map(OsString::from).collect();
+            with_help_as_a_flag::<lab::Forwarded>(words).join(std::ffi::OsStr::new(" "))
+        };
+        assert_eq!(rewritten("help sim faults"), "sim faults --help");
+        for unchanged in ["", "help", "help put", "get sim"] {
+            assert_eq!(rewritten(unchanged), unchanged);
+        }
     }
 
     #[test]
