@@ -23,6 +23,4 @@ pub mod range;
 pub mod router;
 
 #[cfg(test)]
-mod balancer_tests;
-#[cfg(test)]
 mod range_tests;

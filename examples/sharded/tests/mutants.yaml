@@ -4,7 +4,7 @@ mutants:
 - name: balancer_overshoots
   bug: The balancer moves a load that is larger than the gap, and later moves it back
   seen: "CockroachDB #104292, PR 72296"
-  find: "cargo test --manifest-path lab/Cargo.toml -p jangada-sharded --lib balancer_tests::"
+  find: "cargo test-lab --test program balancer::"
   prints: a_range_does_not_move_back_and_forth_when_its_load_wobbles ... FAILED
   edits:
   - file: examples/sharded/src/balancer.rs

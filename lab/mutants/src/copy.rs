@@ -82,8 +82,8 @@ impl Copy {
         Ok(command)
     }
 
-    /// Builds the finders, the tests and the binary at once. Tests of the product and of a single
-    /// package are built when they run.
+    /// Builds the finders, the tests and the binary at once. Tests of the product are built when
+    /// they run.
     pub(crate) fn build(&self, mutants: &[&Mutant]) -> Result<Finders, String> {
         let mut tests = BTreeSet::from(["finders"]);
         for find in mutants.iter().filter_map(|mutant| mutant.find.as_deref()) {

@@ -1,4 +1,5 @@
-//! Tests of the real program `sharded`.
+//! Tests of the real program `sharded`, and of its balancer.
 
+mod balancer;
 mod demo;
 mod operator;

@@ -3,10 +3,9 @@
 use std::time::SystemTime;
 
 use jangada::{Context, GroupId, Index, StateMachine};
-
-use crate::balancer::{Settings, loads, plan};
-use crate::directory::{Action, Command, Descriptor, Directory, Host, HostId, Load};
-use crate::range::Span;
+use jangada_sharded::balancer::{Settings, loads, plan};
+use jangada_sharded::directory::{Action, Command, Descriptor, Directory, Host, HostId, Load};
+use jangada_sharded::range::Span;
 
 const SETTINGS: Settings = Settings {
     round: std::time::Duration::from_secs(1),
