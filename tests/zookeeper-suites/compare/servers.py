@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import functools
 import os
 import random
 import shutil
@@ -40,6 +41,13 @@ def free_port():
                 return port
 
 
+@functools.cache
+def install_zookeeper(suites):
+    """Installs Apache ZooKeeper in the folder `suites`, and returns the script that starts it."""
+    subprocess.run([Path(__file__).resolve().parents[1] / "install-zookeeper", suites], check=True)
+    return suites / "zookeeper/zkServer.sh"
+
+
 class Server:
     """A `zoo.cfg` and a data directory, on which either program can run."""
 
@@ -56,7 +64,7 @@ class Server:
 
     def start(self, program, jvm=None):
         if program == REAL:
-            script, properties = self.suites / "zookeeper/zkServer.sh", PROPERTIES | REAL_PROPERTIES
+            script, properties = install_zookeeper(self.suites), PROPERTIES | REAL_PROPERTIES
         else:
             script, properties = self.home / "zkServer.sh", PROPERTIES
             script.unlink(missing_ok=True)
