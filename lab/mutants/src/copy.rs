@@ -65,7 +65,7 @@ impl Copy {
         let program = words.next();
         let mut command = match program {
             Some("jangada") => Command::new(self.program("jangada-lab")),
-            Some("cargo") => Command::new("cargo"),
+            Some("cargo") => cargo(),
             _ => return Err(format!("{line:?} runs neither jangada nor cargo")),
         };
         command.args(words.next()).envs(variables);
@@ -135,4 +135,19 @@ impl Copy {
         let shown = text.lines().find(|line| line.contains(&mutant.prints));
         Ok(shown.filter(|_| !ended.success()).map(|line| line.trim().to_owned()))
     }
+}
+
+/// Cargo, without the variables with which `cargo run` has described this program's own package.
+///
+/// The build script of `ring` asks to be run again when they change. With them, the copy and the
+/// workspace would take turns in rebuilding `ring` and every crate that depends on it.
+fn cargo() -> Command {
+    let mut cargo = Command::new("cargo");
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(&name);
+        }
+    }
+    cargo
 }
