@@ -127,7 +127,9 @@ impl Copy {
         let failed = |error: std::io::Error| format!("{}: {error}", log.display());
         let file = File::create(&log).map_err(failed)?;
         let other = file.try_clone().map_err(failed)?;
-        let mut command = self.command(line, &[])?;
+        // To shrink a failing seed takes far longer than to find it.
+        let more: &[&str] = if line.starts_with("jangada sim --") { &["--shrink=0"] } else { &[] };
+        let mut command = self.command(line, more)?;
         let ended = command.env(ACTIVE, &mutant.name).stdout(file).stderr(other).status();
         let ended = ended.map_err(|error| format!("{line}: {error}"))?;
         let text = std::fs::read(&log).map_err(failed)?;
