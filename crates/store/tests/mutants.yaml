@@ -13,7 +13,9 @@ mutants:
 - name: ending_lease_is_renewed
   bug: A lease is renewed while its expiry is in flight
   seen: etcd, classic
-  slow: true
+  # The renewal's read round must overtake the expiry's entry, which takes a slow disk.
+  find: jangada sim --seed 0 --world store --members 3 --faults sync-slow=0.05
+  prints: leases never end early is violated
   edits:
   - file: crates/store/src/lease/lessor.rs
     before: if counted.ending {
