@@ -110,7 +110,8 @@ fn read(path: &Path, text: &str) -> Result<Vec<Mutant>, String> {
     let file: Mutants =
         serde_saphyr::from_str(text).map_err(|error| format!("{}: {error}", path.display()))?;
     let Mutants { finders, mut mutants } = file;
-    for mutant in mutants.iter_mut().filter(|mutant| mutant.finders.is_empty()) {
+    let names_no_check = |mutant: &&mut Mutant| mutant.finders.is_empty() && mutant.find.is_none();
+    for mutant in mutants.iter_mut().filter(names_no_check) {
         mutant.finders.clone_from(&finders);
     }
     Ok(mutants)
