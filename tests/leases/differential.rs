@@ -13,7 +13,7 @@ use tonic::{Response, Status};
 use super::{LIMIT, leases, renew};
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, Plan, Program};
-use crate::support::third_party;
+use crate::support::{run, third_party};
 
 const REQUESTS: usize = 1_500;
 
@@ -136,21 +136,27 @@ impl Clients {
 
 #[test]
 fn leases_behave_as_in_etcd() {
+    let etcds = third_party::etcds();
+    if etcds.is_empty() {
+        return third_party::skip("etcd");
+    }
     let seed = std::env::var("JANGADA_SEED").map_or(1, |seed| seed.parse().expect("a number"));
-    third_party::compare_with_etcds(LIMIT, async |etcd| {
-        let reference = Plan::new(Program::Etcd(etcd.clone()), 1).start().await;
-        let cluster = Cluster::three().await;
-        let mut theirs = Clients::new(&reference, 0);
-        let mut ours = Clients::new(&cluster, 1);
-        let mut rng = Rng::with_seed(seed);
-        for position in 0..REQUESTS {
-            let request = next(&mut rng);
-            let (expected, found) = tokio::join!(theirs.ask(&request), ours.ask(&request));
-            assert_eq!(
-                found, expected,
-                "seed {seed}, request {position} to etcd {}: {request:?}",
-                etcd.version
-            );
+    run(LIMIT, async {
+        for etcd in &etcds {
+            let reference = Plan::new(Program::Etcd(etcd.clone()), 1).start().await;
+            let cluster = Cluster::three().await;
+            let mut theirs = Clients::new(&reference, 0);
+            let mut ours = Clients::new(&cluster, 1);
+            let mut rng = Rng::with_seed(seed);
+            for position in 0..REQUESTS {
+                let request = next(&mut rng);
+                let (expected, found) = tokio::join!(theirs.ask(&request), ours.ask(&request));
+                assert_eq!(
+                    found, expected,
+                    "seed {seed}, request {position} to etcd {}: {request:?}",
+                    etcd.version
+                );
+            }
         }
     });
 }

@@ -35,15 +35,17 @@ pub(crate) fn etcds() -> Vec<Etcd> {
     found
 }
 
-/// Runs `compare` with each etcd, each time within `limit`. Without any, the test is skipped.
+/// Runs `compare` with each etcd, within `limit` in all. Reports a skipped test if there is none.
 pub(crate) fn compare_with_etcds(limit: Duration, compare: impl AsyncFn(&Etcd)) {
     let etcds = etcds();
     if etcds.is_empty() {
         return skip("etcd");
     }
-    for etcd in &etcds {
-        super::run(limit, compare(etcd));
-    }
+    super::run(limit, async {
+        for etcd in &etcds {
+            compare(etcd).await;
+        }
+    });
 }
 
 /// An `etcdctl` of each version on this machine, with that version.
