@@ -1,3 +1,5 @@
+//! libFuzzer's entry point for the target `peer_message`.
+
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| jangada_fuzz::peer_message::check(data));
