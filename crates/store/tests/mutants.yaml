@@ -14,8 +14,9 @@ mutants:
   bug: A lease is renewed while its expiry is in flight
   seen: etcd, classic
   # The renewal's read round must overtake the expiry's entry, which takes a slow disk.
-  find: jangada sim --seed 0 --world store --members 3 --faults sync-slow=0.05
+  finders: [store world with slow syncs]
   prints: leases never end early is violated
+  slow: true
   edits:
   - file: crates/store/src/lease/lessor.rs
     before: if counted.ending {

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use jangada_raft::{Configuration, NodeId};
 use jangada_sim::checker::{Bounds, Next, Opening, Options, check};
-use jangada_sim::faults::FAULTS;
+use jangada_sim::faults::{FAULTS, Fault};
 use jangada_sim::run::plan::{FaultPlan, Plan};
 use jangada_sim::run::scenario::{CoreScenario, Scenario, SessionsScenario, TallyScenario};
 use jangada_sim::run::seed::Seed;
@@ -34,7 +34,7 @@ pub(crate) enum Finder {
 }
 
 /// The finders by the names that `mutants.yaml` uses.
-pub(crate) const FINDERS: [(&str, Finder); 17] = [
+pub(crate) const FINDERS: [(&str, Finder); 18] = [
     ("random schedules", Finder::Seeds(random_schedule)),
     ("core world", Finder::Seeds(core_world)),
     ("model checker", Finder::States(model_checker)),
@@ -50,6 +50,7 @@ pub(crate) const FINDERS: [(&str, Finder); 17] = [
     ("tally world", Finder::Seeds(tally_world)),
     ("sessions world", Finder::Seeds(sessions_world)),
     ("store world", Finder::Seeds(store_world)),
+    ("store world with slow syncs", Finder::Seeds(store_world_with_slow_syncs)),
     ("sharded histories", Finder::States(sharded_histories)),
     ("sharded world", Finder::Seeds(sharded_world)),
 ];
@@ -153,6 +154,13 @@ fn sessions_world(seed: u64) -> Option<String> {
 
 fn store_world(seed: u64) -> Option<String> {
     world(&StoreScenario, 3, seed)
+}
+
+/// One sync in twenty is slow, and nothing else fails. A read needs no sync, so it often overtakes
+/// an entry that was proposed before it.
+fn store_world_with_slow_syncs(seed: u64) -> Option<String> {
+    let faults = FaultPlan { drawn: Vec::new(), given: vec![(Fault::SyncSlow, 50_000)] };
+    failure_of(&StoreScenario, &Plan { faults, ..plan(3, seed) })
 }
 
 /// Scripted splits and removals on hosts with many groups.
@@ -305,7 +313,11 @@ fn plan(members: u64, seed: u64) -> Plan {
 }
 
 fn world(scenario: &dyn Scenario, members: u64, seed: u64) -> Option<String> {
-    scenario.run(&plan(members, seed)).err().map(|failure| truncate(&failure.reason))
+    failure_of(scenario, &plan(members, seed))
+}
+
+fn failure_of(scenario: &dyn Scenario, plan: &Plan) -> Option<String> {
+    scenario.run(plan).err().map(|failure| truncate(&failure.reason))
 }
 
 /// The message of a check that has stopped.
