@@ -91,6 +91,7 @@ impl<B: MemberApi> ApiService<B> {
             memory_bytes: Limits::MEMORY_BYTES_MIN,
             threads: 1,
             connections: METRICS_CONNECTIONS_MAX,
+            connection_bytes: Limits::HTTP_CONNECTION_BYTES,
             rates: BTreeMap::new(),
         });
         ApiService { inner: Arc::new(Inner { context, scope, calls: false, limiter }) }

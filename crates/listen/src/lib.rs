@@ -3,8 +3,8 @@
 //! Every protocol needs the same defences against floods of connections, stalled handshakes and
 //! greedy clients. This crate has them once. A protocol implements [`Front`], and a [`Server`]
 //! hands it each connection that has a slot and has finished TLS. The front then takes what its
-//! requests need from the connection's [`Share`] of the [`Limiter`]. A front on HTTP/2 serves the
-//! connection with [`http2::serve`].
+//! requests need from the connection's [`Share`] of the [`Limiter`], and builds its responses
+//! within a [`ResponseMemory`]. A front on HTTP/2 serves the connection with [`http2::serve`].
 
 mod accept;
 mod front;
@@ -21,8 +21,8 @@ pub use accept::{ClientListener, Security, serve_secured, tune_socket};
 pub use front::{Client, Connection, Front, Stopping, Transport};
 pub use hosts::host_is_allowed;
 pub use limiter::{
-    Action, ClientUsage, ConnectionSlot, Grant, Incident, Limiter, Limits, Resource, SMALL_BYTES,
-    Share, Usage,
+    Action, ClientUsage, ConnectionSlot, Grant, Incident, Limiter, Limits, NoRoom, Resource,
+    ResponseMemory, SMALL_BYTES, Share, Usage,
 };
 pub use memory::memory_limit;
 pub use rlimit::{open_files_limit, raise_open_files_limit};

@@ -5,15 +5,15 @@
 //! long. Its large values are read only when the connection takes them.
 //!
 //! Its size is not known in advance, and waiting for memory before every read would put small reads
-//! behind large ones. So a response takes memory as it grows. If none is left, it gives back what
-//! it has, waits, and begins again. Waiting with a part of the memory could deadlock.
+//! behind large ones. So a response takes its [`ResponseMemory`] as it grows, and begins again if
+//! it has to wait.
 
 use futures_util::future::BoxFuture;
 use jangada_kv::{
     CommandResponse, DeferredResponse, KeyValue, KvError, ListPart, RangeRequest, RangeSlices,
     ReadHandle, SortTarget,
 };
-use jangada_listen::{Grant, Resource, SMALL_BYTES};
+use jangada_listen::{NoRoom, ResponseMemory};
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -200,7 +200,7 @@ type Reads<'a> = dyn Iterator<Item = Option<RangeSlices>> + Send + 'a;
 struct ResponseBuilder<'a, B> {
     context: &'a Context<B>,
     /// The memory from the limiter.
-    memory: Grant,
+    memory: ResponseMemory,
     /// The memory that this attempt holds, in bytes.
     held: usize,
     /// What an attempt holds before it has read anything.
@@ -218,7 +218,7 @@ impl<'a, B: MemberApi> ResponseBuilder<'a, B> {
     fn new(context: &'a Context<B>, bytes_max: usize) -> Self {
         ResponseBuilder {
             context,
-            memory: context.share.nothing_of(Resource::Responses),
+            memory: ResponseMemory::new(&context.share),
             held: 0,
             held_at_first: 0,
             bytes: 0,
@@ -238,10 +238,8 @@ impl<'a, B: MemberApi> ResponseBuilder<'a, B> {
         (self.held, self.bytes) = (self.held_at_first, 0);
     }
 
-    /// Waits for twice the memory that the last attempt needed, so that few attempts are wasted.
     async fn wait_for_room(&mut self) {
-        self.memory.resize(0);
-        self.memory = self.context.share.reserve(Resource::Responses, 2 * self.held).await;
+        self.memory.wait().await;
         self.restart();
     }
 
@@ -412,10 +410,7 @@ impl<'a, B: MemberApi> ResponseBuilder<'a, B> {
     /// Takes `more` bytes from the limiter, unless the response is still small.
     fn hold(&mut self, more: usize) -> Result<(), Interrupted> {
         self.held += more;
-        match self.held < SMALL_BYTES || self.memory.try_grow(self.held) {
-            true => Ok(()),
-            false => Err(Interrupted::NoRoom),
-        }
+        self.memory.grow_to(self.held).map_err(|NoRoom| Interrupted::NoRoom)
     }
 }
 

@@ -57,6 +57,13 @@ impl Share {
         Some(Bytes::from_owner(Holder { _listed: listed, value: buffer.clone() }))
     }
 
+    /// As [`Share::try_hold`], whether or not there is room. This is for a buffer that exists
+    /// already, and would stay in memory during a wait.
+    #[must_use]
+    pub fn hold(&self, buffer: &Bytes) -> Bytes {
+        self.try_hold(buffer, usize::MAX).expect("the use of others is ignored")
+    }
+
     /// Counts a value of `bytes` bytes that other calls may share towards the memory for streams,
     /// until the result is dropped. Only its first holder can fail, as in [`Grant::claim`].
     #[must_use]

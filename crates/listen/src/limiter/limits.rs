@@ -14,6 +14,9 @@ pub struct Limits {
     pub threads: usize,
     /// The most open connections.
     pub connections: usize,
+    /// The memory that is planned for each connection outside the totals, in bytes: its buffers,
+    /// its small messages, and the responses that it gets even when their total is used up.
+    pub connection_bytes: usize,
     /// Requests per second, for the users or certificate names that are limited to a rate.
     pub rates: BTreeMap<String, NonZeroU32>,
 }
@@ -44,27 +47,46 @@ const FILES_RESERVED: usize = 150;
 /// GB has about 250.
 const VALUE_LOG_FILES_PART: usize = 8;
 
-/// The memory that is planned for each connection outside the totals: its buffers and its first
-/// calls. One that fills all its buffers and allowances at once takes about half as much again.
-const CONNECTION_BYTES_MAX: u64 = 256 << 10;
-
 impl Limits {
     /// The least memory that can be configured: room for a few of the largest messages in each
     /// direction.
     pub const MEMORY_BYTES_MIN: usize = 32 << 20;
 
+    /// The default of [`Limits::connection_bytes`], which suits a connection of HTTP/2 with its
+    /// first calls. One that fills all its buffers and allowances at once takes about half as much
+    /// again.
+    pub const HTTP_CONNECTION_BYTES: usize = 256 << 10;
+
     /// The default limits for a process with `memory` bytes, if that is known.
     #[must_use]
     pub fn within(memory: Option<u64>) -> Limits {
+        Limits::for_connections_of(Limits::HTTP_CONNECTION_BYTES, memory)
+    }
+
+    /// As [`Limits::within`], for a protocol whose connections take `connection_bytes` each.
+    #[must_use]
+    pub fn for_connections_of(connection_bytes: usize, memory: Option<u64>) -> Limits {
         let memory = memory.unwrap_or(MEMORY_BYTES_ASSUMED);
         let files = crate::open_files_limit().map_or(usize::MAX, |limit| limit as usize);
         let memory_bytes = usize::try_from(memory / MEMORY_DIVISOR).unwrap_or(usize::MAX);
         Limits {
             memory_bytes: memory_bytes.max(Limits::MEMORY_BYTES_MIN),
             threads: std::thread::available_parallelism().map_or(1, usize::from),
-            connections: connections_within(files, memory),
+            connections: connections_within(files, memory, connection_bytes),
+            connection_bytes,
             rates: BTreeMap::new(),
         }
+    }
+
+    /// See [`Share::small_bytes`](super::Share::small_bytes).
+    pub(super) fn small_bytes(&self) -> usize {
+        self.connection_bytes / 8
+    }
+
+    /// The memory for responses that a connection gets even if their total is used up. With HTTP it
+    /// is enough for the metrics, which an operator needs most at such a time.
+    pub(super) fn own_response_bytes(&self) -> usize {
+        self.connection_bytes / 2
     }
 
     pub(super) fn total(&self, resource: Resource) -> usize {
@@ -90,9 +112,9 @@ impl Default for Limits {
 }
 
 /// The connections that fit into the unreserved file descriptors, and into half the memory at
-/// [`CONNECTION_BYTES_MAX`] each.
-fn connections_within(files: usize, memory_bytes: u64) -> usize {
-    let fitting = usize::try_from(memory_bytes / 2 / CONNECTION_BYTES_MAX).unwrap_or(usize::MAX);
+/// `connection_bytes` each.
+fn connections_within(files: usize, memory_bytes: u64, connection_bytes: usize) -> usize {
+    let fitting = usize::try_from(memory_bytes / 2 / connection_bytes as u64).unwrap_or(usize::MAX);
     files.saturating_sub(FILES_RESERVED + files / VALUE_LOG_FILES_PART).min(fitting).max(64)
 }
 
@@ -102,8 +124,9 @@ mod tests {
 
     #[test]
     fn connections_keep_within_files_and_memory() {
-        assert_eq!(connections_within(1024, 8 << 30), 746);
-        assert_eq!(connections_within(1 << 20, 8 << 30), 16 << 10);
-        assert_eq!(connections_within(100, 1 << 20), 64);
+        assert_eq!(connections_within(1024, 8 << 30, 256 << 10), 746);
+        assert_eq!(connections_within(1 << 20, 8 << 30, 256 << 10), 16 << 10);
+        assert_eq!(connections_within(100, 1 << 20, 256 << 10), 64);
+        assert_eq!(connections_within(1 << 20, 512 << 20, 32 << 10), 8 << 10);
     }
 }

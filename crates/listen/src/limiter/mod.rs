@@ -19,6 +19,7 @@ mod limits;
 mod pool;
 mod queue;
 mod rate;
+mod response;
 mod share;
 mod slot;
 
@@ -36,6 +37,7 @@ pub use census::{Action, ClientUsage, Incident};
 pub use limits::Limits;
 use pool::Pool;
 use rate::Rate;
+pub use response::{NoRoom, ResponseMemory};
 pub(crate) use share::TURN;
 pub use share::{Grant, Share};
 pub use slot::ConnectionSlot;
@@ -140,6 +142,10 @@ struct Pools {
     incidents: Mutex<Incidents>,
     /// The number of the newest connection.
     connection_last: AtomicU64,
+    /// The total for responses, which can be read here without the lock of its pool.
+    response_bytes: usize,
+    /// See [`Share::small_bytes`].
+    small_bytes: usize,
 }
 
 impl std::fmt::Debug for Limiter {
@@ -152,7 +158,7 @@ impl Limiter {
     /// A limiter of which nothing is used yet.
     #[must_use]
     pub fn new(limits: &Limits) -> Limiter {
-        let pool = |resource| Mutex::new(Pool::new(resource, limits.total(resource)));
+        let pool = |resource| Mutex::new(Pool::new(resource, limits));
         let rates = limits.rates.iter().map(|(user, rate)| (user.clone(), Rate::new(*rate)));
         Limiter(Arc::new(Pools {
             pools: Resource::ALL.map(pool),
@@ -160,6 +166,8 @@ impl Limiter {
             rates: rates.collect(),
             incidents: Mutex::default(),
             connection_last: AtomicU64::new(0),
+            response_bytes: limits.total(Resource::Responses),
+            small_bytes: limits.small_bytes(),
         }))
     }
 
@@ -167,8 +175,15 @@ impl Limiter {
     /// client has so many more that it must give one up.
     #[must_use]
     pub fn connect(&self, remote: SocketAddr) -> Option<ConnectionSlot> {
+        ConnectionSlot::claim(self.share_of(remote))
+    }
+
+    /// A share for a request from `remote` that comes without a connection, such as a datagram. It
+    /// takes no slot, and counts for the same client as the connections from that address.
+    #[must_use]
+    pub fn share_of(&self, remote: SocketAddr) -> Share {
         let number = self.0.connection_last.fetch_add(1, Ordering::Relaxed);
-        ConnectionSlot::claim(Share::new(self.clone(), number, remote))
+        Share::new(self.clone(), number, remote)
     }
 
     /// The state of each resource.

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::queue::{FairQueue, Ticket};
 use super::share::{Account, ClientId};
-use super::{Action, LogThrottle, Resource, Usage};
+use super::{Action, Limits, LogThrottle, Resource, Usage};
 
 /// For how long the queue must stand still before a connection is closed for a waiting request.
 /// Clients that read at all mostly free enough memory far sooner, and `etcdctl` gives up after 5 s.
@@ -31,12 +31,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// A connection is closed only for one that would still have less than this part of it.
 const HOARDING_FACTOR: usize = 2;
 
-/// Memory for responses that a connection gets even if the total is used up. It is enough for the
-/// metrics, which an operator needs most at such a time.
-const OWN_RESPONSE_BYTES: usize = 128 << 10;
-
 pub(super) struct Pool {
     usage: Usage,
+    /// What a connection gets even if the total is used up; 0 except for responses.
+    allowance: usize,
     queue: FairQueue<Waiter>,
     /// Since when requests have waited without any being granted. A request that gives up does not
     /// reset this, or clients with short timeouts would never get past a hoarder.
@@ -64,10 +62,22 @@ struct Holder {
 }
 
 impl Pool {
-    pub(super) fn new(resource: Resource, total: usize) -> Pool {
+    pub(super) fn new(resource: Resource, limits: &Limits) -> Pool {
+        let total = limits.total(resource);
+        let allowance =
+            if resource == Resource::Responses { limits.own_response_bytes() } else { 0 };
         let usage = Usage { resource, total, used: 0, waited: 0, refused: 0, disconnected: 0 };
         let (queue, holders, clients, limited_log, closed_log) = Default::default();
-        Pool { usage, queue, stalled_since: None, holders, clients, limited_log, closed_log }
+        Pool {
+            usage,
+            allowance,
+            queue,
+            stalled_since: None,
+            holders,
+            clients,
+            limited_log,
+            closed_log,
+        }
     }
 
     pub(super) fn usage(&self) -> Usage {
@@ -87,7 +97,7 @@ impl Pool {
     pub(super) fn try_add(&mut self, account: &Arc<Account>, own: usize, more: usize) -> bool {
         let is_modest = || {
             let held = self.holders.get(&account.number).map_or(0, |holder| holder.amount);
-            self.usage.resource == Resource::Responses && held + more <= OWN_RESPONSE_BYTES
+            self.allowance > 0 && held + more <= self.allowance
         };
         let is_granted = self.usage.used.saturating_sub(own) < self.usage.total || is_modest();
         if is_granted {
@@ -160,11 +170,26 @@ impl Pool {
         if is_granted {
             self.add(account, amount);
         } else {
-            self.usage.refused += 1;
-            account.note(self.usage.resource.name(), Action::Refused);
-            self.report(account, "refused a client because a limit is reached");
+            self.refuse(account);
         }
         is_granted
+    }
+
+    /// Whether `account` may keep what it has: `spare` is still free, or a connection can be closed
+    /// in its place.
+    pub(super) fn may_keep(&mut self, account: &Account, spare: usize) -> bool {
+        let may_keep =
+            self.usage.used + spare <= self.usage.total || self.close_hoarder(account, 0);
+        if !may_keep {
+            self.refuse(account);
+        }
+        may_keep
+    }
+
+    fn refuse(&mut self, account: &Account) {
+        self.usage.refused += 1;
+        account.note(self.usage.resource.name(), Action::Refused);
+        self.report(account, "refused a client because a limit is reached");
     }
 
     /// Queues a request. The receiver resolves once it is granted.

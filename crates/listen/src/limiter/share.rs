@@ -101,6 +101,13 @@ impl Share {
         Share(Some(Arc::new(account)))
     }
 
+    /// The size below which what a connection keeps counts only towards the memory that is
+    /// [planned](super::Limits::connection_bytes) for it. With HTTP, that is [`SMALL_BYTES`].
+    #[must_use]
+    pub fn small_bytes(&self) -> usize {
+        self.limiter().map_or(SMALL_BYTES, |limiter| limiter.0.small_bytes)
+    }
+
     /// Counts a request for [`Limiter::clients`].
     pub fn count_request(&self) {
         self.0.as_ref().inspect(|account| _ = account.requests.fetch_add(1, Ordering::Relaxed));
@@ -329,6 +336,12 @@ impl Share {
         self.0.as_ref().map(|account| &account.limiter)
     }
 
+    /// See [`Pool::may_keep`](super::Pool::may_keep).
+    pub(super) fn may_keep(&self, resource: Resource, spare: usize) -> bool {
+        let may_keep = |own: &Arc<Account>| own.limiter.pool(resource).may_keep(own, spare);
+        self.0.as_ref().is_none_or(may_keep)
+    }
+
     pub(super) fn close(&self) {
         self.0.iter().for_each(|account| account.close());
     }
@@ -372,8 +385,17 @@ impl Grant {
     /// should drop the grant before it waits for a larger one.
     #[must_use]
     pub fn try_grow(&mut self, amount: usize) -> bool {
-        let own = self.amount;
-        self.grow(amount, |pool, account, more| pool.try_add(account, own, more))
+        self.try_overdraw(amount, 0)
+    }
+
+    /// As [`Grant::try_grow`], but as if the total were larger by `overdraft`.
+    pub(super) fn try_overdraw(&mut self, amount: usize, overdraft: usize) -> bool {
+        let ignored = self.amount.saturating_add(overdraft);
+        self.grow(amount, |pool, account, more| pool.try_add(account, ignored, more))
+    }
+
+    pub(super) fn share(&self) -> &Share {
+        &self.share
     }
 
     /// Grows to at least `amount`, for something that lasts so long that waiting would not help. If

@@ -12,7 +12,8 @@ const MIB: usize = 1 << 20;
 /// A limiter with 32 MiB for streams, 16 MiB for responses, one processor and 12 connections.
 fn limiter() -> Limiter {
     let rates = [("slow".to_owned(), NonZeroU32::new(10).unwrap())].into();
-    Limiter::new(&Limits { memory_bytes: 64 * MIB, threads: 1, connections: 12, rates })
+    let machine = Limits::default();
+    Limiter::new(&Limits { memory_bytes: 64 * MIB, threads: 1, connections: 12, rates, ..machine })
 }
 
 fn try_connect(limiter: &Limiter, host: u8) -> Option<ConnectionSlot> {
@@ -237,4 +238,47 @@ async fn a_user_with_a_rate_gets_a_burst_and_then_that_rate_on_all_its_connectio
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(admitted("slow"), 10);
     assert_eq!(limiter.refused_by_rate(), 277);
+}
+
+#[tokio::test]
+async fn a_response_without_room_holds_nothing_while_it_waits() {
+    let limiter = limiter();
+    let (first, second) = (connect(&limiter, 1), connect(&limiter, 2));
+    let used = || usage(&limiter, Resource::Responses).used;
+    let [mut large, mut late] = [&first, &second].map(|slot| ResponseMemory::new(slot.share()));
+    late.grow_to(MIB).unwrap();
+    large.grow_to(20 * MIB).unwrap();
+    assert_eq!(late.grow_to(2 * MIB), Err(NoRoom));
+    let mut waiting = Box::pin(late.wait());
+    assert!(waiting.as_mut().now_or_never().is_none());
+    assert_eq!(used(), 20 * MIB);
+
+    let response = large.finish(vec![0; 17 * MIB].into());
+    assert_eq!(used(), 17 * MIB);
+    drop(response);
+    waiting.await;
+    assert_eq!(used(), 4 * MIB);
+}
+
+#[tokio::test]
+async fn urgent_output_overdraws_the_total_once_and_then_closes_a_hoarder_or_fails() {
+    let limiter = limiter();
+    let slots: Vec<_> = (0..10).map(|host| connect(&limiter, host)).collect();
+    let mut memories: Vec<_> = slots.iter().map(|slot| ResponseMemory::new(slot.share())).collect();
+    memories[..8].iter_mut().for_each(|memory| memory.grow_urgently_to(4 * MIB).unwrap());
+    assert_eq!(memories[8].grow_urgently_to(4 * MIB), Err(NoRoom));
+    assert!(!slots.iter().any(is_closed));
+    memories[9].grow_urgently_to(MIB).unwrap();
+    assert_eq!(slots.iter().filter(|slot| is_closed(slot)).count(), 1);
+}
+
+#[tokio::test]
+async fn lasting_connections_leave_slots_for_probes_and_share_the_others() {
+    let connections = 8 + ConnectionSlot::SPARE;
+    let limiter = Limiter::new(&Limits { connections, ..Limits::default() });
+    let stay = |host| try_connect(&limiter, host).filter(ConnectionSlot::may_stay);
+    let sessions: Vec<_> = std::iter::from_fn(|| stay(1)).collect();
+    assert_eq!(sessions.len(), 8);
+    assert!(try_connect(&limiter, 1).is_some() && !sessions.iter().any(is_closed));
+    assert!(stay(2).is_some() && is_closed(&sessions[7]));
 }

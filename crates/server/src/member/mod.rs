@@ -506,7 +506,7 @@ fn client_limits(config: &Config) -> jangada_listen::Limits {
             "that many clients could use up the open files or the memory; lower --client-connections"
         );
     }
-    jangada_listen::Limits { memory_bytes, threads, connections, rates }
+    jangada_listen::Limits { memory_bytes, threads, connections, rates, ..machine }
 }
 
 fn settings(config: &Config) -> Settings {
