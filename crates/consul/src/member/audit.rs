@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use jangada_ops::RequestError;
-use jangada_ops::audit::{AuditLog, Outcome, RequestLine, TEXT_BYTES_MAX};
+use jangada_ops::audit::{AuditLog, Outcome, RequestLine, Text};
 use jangada_store::MemberApi;
 use serde::Serialize;
 
@@ -21,20 +21,16 @@ const RECORDED: [&str; 5] = [KV, SESSIONS, NODES, SERVICES, CHECKS];
 #[serde(tag = "action", rename_all = "snake_case")]
 enum Action {
     Put {
-        key: String,
+        key: Text,
     },
     Delete {
-        key: String,
+        key: Text,
         #[serde(skip_serializing_if = "Option::is_none")]
-        range_end: Option<String>,
+        range_end: Option<Text>,
     },
     Call {
-        method: String,
+        method: Text,
     },
-}
-
-fn text_of(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_BYTES_MAX)]).into_owned()
 }
 
 /// The lines of a change that is about to be proposed. If it is dropped before its end, the client
@@ -61,16 +57,16 @@ impl<'a> Audited<'a> {
         let cleared = cleared.filter(|(start, end)| log.prefixes().covers_range(start, Some(end)));
         let mut actions: Vec<Action> = cleared
             .map(|(start, end)| Action::Delete {
-                key: text_of(start),
-                range_end: Some(text_of(end)),
+                key: Text::of(start),
+                range_end: Some(Text::of(end)),
             })
             .collect();
         for (key, exists) in
             plan.written(&RECORDED).filter(|(key, _)| log.prefixes().covers_key(key))
         {
             actions.push(match exists {
-                true => Action::Put { key: text_of(key) },
-                false => Action::Delete { key: text_of(key), range_end: None },
+                true => Action::Put { key: Text::of(key) },
+                false => Action::Delete { key: Text::of(key), range_end: None },
             });
         }
         if !actions.is_empty() && !log.admits_changes() {
@@ -121,7 +117,7 @@ impl<B: MemberApi> Member<B> {
             user: user.as_deref(),
             certificate: None,
             remote: caller.remote,
-            action: &Action::Call { method: text_of(request.as_bytes()) },
+            action: &Action::Call { method: Text::of(request.as_bytes()) },
             outcome: Outcome::Refused { error: &error.to_string() },
         });
     }

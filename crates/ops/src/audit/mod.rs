@@ -15,6 +15,7 @@ mod prefixes;
 mod request;
 #[cfg(test)]
 mod tests;
+mod text;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +28,8 @@ use crate::prometheus::{Counter, Exposition, Kind};
 use crate::timestamp;
 pub use output::Output;
 pub use prefixes::Prefixes;
-pub use request::{Outcome, RequestLine, TEXT_BYTES_MAX};
+pub use request::{Outcome, RequestLine};
+pub use text::Text;
 
 /// The most bytes that wait for the disk. That is about 200,000 lines of puts, so a member with
 /// 50,000 puts a second outlasts a stall of four seconds.

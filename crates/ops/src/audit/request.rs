@@ -4,10 +4,6 @@ use std::net::SocketAddr;
 
 use serde::Serialize;
 
-/// Where a front cuts off a key, a name or a path. A client could otherwise rotate away the whole
-/// log with a few hundred requests.
-pub const TEXT_BYTES_MAX: usize = 1024;
-
 /// Who has asked for what, and how that has ended. A front passes this to
 /// [`AuditLog::record`](super::AuditLog::record).
 #[derive(Debug, Serialize)]
