@@ -1,6 +1,7 @@
 //! Consul's API, over real processes. `tests/consul-suites` compares it with Consul itself.
 
 mod checks;
+mod costs;
 mod dns;
 mod keys;
 mod tokens;

@@ -76,6 +76,9 @@ fn a_token_allows_what_the_roles_of_its_user_do_until_it_is_deleted() {
             client.refuses(method, path, body, 403, "Permission denied").await;
         }
 
+        let set = json!([{"KV": {"Verb": "set", "Key": "other/a"}}]);
+        ada.refuses("PUT", "txn", set, 409, "Permission denied").await;
+
         let path = format!("kv/app/a?wait=10m&index={}", ada.index("kv/app/a").await);
         let revoke = async {
             wait_for_queries(&cluster, 1).await;
@@ -95,6 +98,55 @@ fn a_token_allows_what_the_roles_of_its_user_do_until_it_is_deleted() {
         };
         assert!(has("key", "/consul/kv/app/a", "ok"), "{log}");
         assert!(has("method", "GET /v1/kv/other/a", "refused"), "{log}");
+        assert!(has("method", "PUT /v1/txn", "refused"), "{log}");
         assert!(!log.contains("secret"), "{log}");
+    });
+}
+
+#[test]
+fn the_right_to_a_service_shows_only_the_name_and_the_address_of_its_nodes() {
+    run(LIMIT, async {
+        let (cluster, clients) = start(Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4)).await;
+        let consul = &clients[0];
+        let registration = json!({
+            "Node": "n1",
+            "Address": "10.0.0.1",
+            "NodeMeta": {"note": "private"},
+            "TaggedAddresses": {"wan": "private"},
+            "Service": {"Service": "web"},
+            "Check": {"CheckID": "disk", "Status": "critical", "Output": "private"},
+        });
+        consul.put("catalog/register", registration).await;
+        add_user(&cluster, "consul-anonymous", &[("READ", "service/web")]).await;
+        users::enable(&mut users::users(&cluster, 0)).await;
+
+        for path in ["health/service/web", "catalog/service/web"] {
+            let shown = consul.get(path).await.to_string();
+            assert!(shown.contains("10.0.0.1") && !shown.contains("private"), "{shown}");
+            assert_eq!(consul.get(&format!("{path}?node-meta=note:private")).await, json!([]));
+        }
+        assert_eq!(consul.get("catalog/services?node-meta=note:private").await, json!({}));
+        assert_eq!(consul.get("health/service/web?passing").await, json!([]));
+    });
+}
+
+#[test]
+fn a_record_that_names_another_key_than_its_own_counts_as_malformed() {
+    run(LIMIT, async {
+        let (cluster, consul) = super::start_one().await;
+        for (node, service) in [("n1", "web"), ("n2", "db")] {
+            let entry =
+                json!({"Node": node, "Address": "10.0.0.1", "Service": {"Service": service}});
+            consul.put("catalog/register", entry).await;
+        }
+        let mut http = Http::connect(&cluster.members[0].client_url).await;
+        let key = |path| BASE64_STANDARD.encode(format!("/consul/service/{path}"));
+        let range = json!({"key": key("db/n2/db")}).to_string();
+        let value =
+            http.ask("POST", "/v3/kv/range", &[], range).await.json()["kvs"][0]["value"].take();
+        call_etcd(&cluster, "", "kv/put", json!({"key": key("web/n1/web"), "value": value})).await;
+        assert_eq!(consul.get("catalog/service/web").await, json!([]));
+        consul.put("catalog/deregister", json!({"Node": "n1"})).await;
+        assert_eq!(consul.get("catalog/service/db").await[0]["Node"], "n2");
     });
 }

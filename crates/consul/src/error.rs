@@ -33,8 +33,8 @@ pub(crate) enum Error {
 pub(crate) enum Need {
     /// A thread on which the transaction may wait for the disk, or compute for a long time.
     Thread,
-    /// This many bytes of the limiter's memory for responses.
-    Memory(usize),
+    /// More of the limiter's memory for responses.
+    Memory,
     /// The cluster time, which a member may have to wait for after a restart.
     Time,
 }

@@ -58,9 +58,13 @@ impl<B: MemberApi> Consul<B> {
         DnsFront { member: Arc::clone(&self.0), limiter }
     }
 
-    /// Serves DNS over UDP until the future is dropped.
-    pub fn dns_over_udp(self, socket: tokio::net::UdpSocket) -> BoxFuture<'static, ()> {
-        Box::pin(async move { dns::serve_udp(&self.0, socket).await })
+    /// Serves DNS over UDP, within the limits of `limiter`, until the future is dropped.
+    pub fn dns_over_udp(
+        self,
+        socket: tokio::net::UdpSocket,
+        limiter: Limiter,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move { dns::serve_udp(&self.0, socket, &limiter).await })
     }
 
     /// Answers one HTTP request from `remote`, without a connection or a runtime.

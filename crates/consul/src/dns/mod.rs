@@ -21,7 +21,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hickory_proto::op::{Message, MessageType, OpCode, ResponseCode};
 use hickory_proto::rr::DNSClass;
-use jangada_listen::{Connection, Front, Limiter, Share, ShutdownSignal};
+use jangada_listen::{Connection, Front, Limiter, ShutdownSignal};
 use jangada_store::MemberApi;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
@@ -44,7 +44,11 @@ const UDP_QUERIES_MAX: usize = 256;
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Answers the queries that arrive on `socket`, several at a time. Never returns.
-pub(crate) async fn serve_udp<B: MemberApi>(member: &Arc<Member<B>>, socket: UdpSocket) {
+pub(crate) async fn serve_udp<B: MemberApi>(
+    member: &Arc<Member<B>>,
+    socket: UdpSocket,
+    limiter: &Limiter,
+) {
     let mut buffer = vec![0; QUERY_BYTES_MAX];
     let mut pending = FuturesUnordered::new();
     let socket = &socket;
@@ -59,7 +63,7 @@ pub(crate) async fn serve_udp<B: MemberApi>(member: &Arc<Member<B>>, socket: Udp
         let Ok((length, remote)) = received else { continue };
         let packet = buffer[..length].to_vec();
         pending.push(async move {
-            let caller = Caller::new(remote, Share::UNLIMITED);
+            let caller = Caller::new(remote, limiter.share_of(remote));
             if let Some(response) = respond(member, &caller, &packet, Transport::Udp).await {
                 drop(socket.send_to(&response, remote).await);
             }

@@ -13,15 +13,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
-use jangada_listen::{Resource, SMALL_BYTES};
+use jangada_listen::SMALL_BYTES;
 use jangada_store::MemberApi;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::error::{Error, Result};
 use crate::member::{Caller, Consistency, Member, Wait, work};
-use crate::queries::{Answer, Page, Query, session_json};
+use crate::queries::{Answer, Array, Page, Query, session_json};
 use crate::state::catalog::Heartbeat;
-use crate::state::kv::{Entry, Failure, Operation};
+use crate::state::kv::{Failure, Operation};
 use crate::state::paths::SESSIONS;
 use crate::state::records::uuid;
 use crate::state::sessions::{self, Session};
@@ -33,6 +34,9 @@ use routes::{Call, Request};
 /// A blocking query's timeout is extended by a random part of up to `timeout / JITTER_PARTS`, as in
 /// Consul, so that clients that began together do not keep timing out together.
 const JITTER_PARTS: u32 = 16;
+
+/// The method and the path of a transaction.
+const TXN_LINE: &str = "PUT /v1/txn";
 
 /// The parts of a request that are still needed for its response and for the audit log.
 struct RequestSummary {
@@ -81,7 +85,7 @@ pub(crate) fn answer<B: MemberApi>(
         if summary.is_pretty {
             indent(&mut page);
         }
-        page.body = charge_body(&caller, page.body).await;
+        page.body = charge_body(&caller, page.body);
         let mut response = response_of(page);
         add_read_headers(response.headers_mut(), &member, &summary, index);
         response
@@ -102,7 +106,7 @@ fn add_read_headers<B: MemberApi>(
             set("x-consul-contenthash", index.into())
         }
         Some(index) => set("x-consul-index", index.into()),
-        None if summary.line == "PUT /v1/txn" => None,
+        None if summary.line == TXN_LINE => None,
         None => return,
     };
     let time_without_leader = member.time_without_leader();
@@ -236,14 +240,19 @@ async fn transact<B: MemberApi>(
     let all = work(move |txn| {
         let mut entries = Vec::new();
         let mut errors = Vec::new();
+        let mut is_denied = false;
         for (at, operation) in operations.iter().enumerate() {
             let what = match operation.run(txn) {
                 Ok(Ok(yielded)) => {
                     entries.extend(yielded);
+                    txn.check_proportion()?;
                     continue;
                 }
                 Ok(Err(Failure::Condition(text) | Failure::Session(text))) => text,
-                Err(denied @ Error::PermissionDenied) => denied.to_string(),
+                Err(denied @ Error::PermissionDenied) => {
+                    is_denied = true;
+                    denied.to_string()
+                }
                 Err(error) => return Err(error),
             };
             errors.push(json!({"OpIndex": at, "What": what}));
@@ -251,19 +260,26 @@ async fn transact<B: MemberApi>(
         if !errors.is_empty() {
             txn.roll_back();
         }
-        Ok((entries, errors))
+        Ok((entries, errors, is_denied))
     });
-    let ((entries, errors), revision) = member.write(caller, &all).await?;
+    let ((mut entries, errors, is_denied), revision) = member.write(caller, &all).await?;
+    if is_denied {
+        let user = member.user_of(caller).await;
+        member.audit_refusal(caller, user, TXN_LINE, &Error::PermissionDenied);
+    }
     if !errors.is_empty() {
         let page = Page::json(&json!({"Results": null, "Errors": errors}));
         return Ok(Page { status: StatusCode::CONFLICT, ..page });
     }
-    let result = |mut entry: Entry| {
-        entry.commit(revision);
-        json!({"KV": entry})
-    };
-    let results: Value = entries.into_iter().map(result).collect();
-    Ok(Page::json(&Value::from_iter([("Results", results), ("Errors", Value::Null)])))
+    #[derive(Serialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Success<R> {
+        errors: (),
+        results: R,
+    }
+    entries.iter_mut().for_each(|entry| entry.commit(revision));
+    let results = Array(entries.iter().map(|entry| json!({"KV": entry})));
+    Ok(Page::json(&Success { errors: (), results }))
 }
 
 /// Creates a session with a random ID. The ID is drawn before the transaction, so that every run
@@ -337,16 +353,11 @@ fn indent(page: &mut Page) {
     }
 }
 
-/// Charges a large body to the limiter until it is sent, and waits if the limiter has no room. A
-/// body that many responses share is charged only once.
-async fn charge_body(caller: &Caller, body: Bytes) -> Bytes {
-    if body.len() < SMALL_BYTES {
-        return body;
-    }
-    match caller.share.try_hold(&body, 0) {
-        Some(held) => held,
-        None => Box::pin(caller.share.reserve(Resource::Responses, body.len())).await.attach(body),
-    }
+/// Charges a large body to the limiter until it is sent. A body that many responses share is
+/// charged only once. This does not wait, because the body exists already: it comes from the cache,
+/// or its transaction has waited for the memory.
+fn charge_body(caller: &Caller, body: Bytes) -> Bytes {
+    if body.len() < SMALL_BYTES { body } else { caller.share.hold(&body) }
 }
 
 fn response_of(Page { status, content_type, extra_header, body }: Page) -> Response<Bytes> {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use jangada_kv::KvError;
-use jangada_listen::{Resource, Share};
+use jangada_listen::{Resource, ResponseMemory, Share};
 use jangada_ops::audit::AuditLog;
 use jangada_ops::{RequestError, Startup};
 use jangada_store::MemberApi;
@@ -204,13 +204,12 @@ impl<B: MemberApi> Member<B> {
         self.run(caller, work).await.0
     }
 
-    /// As [`Member::read`], but also returns the plan with the transaction's reads and writes.
-    /// Repeats the transaction with a larger budget for as long as it needs one, up to [`RUNS_MAX`]
-    /// attempts.
+    /// As [`Member::read`], but also returns the plan with the transaction's reads, writes and
+    /// memory. Repeats the transaction with a larger budget for as long as it needs one, up to
+    /// [`RUNS_MAX`] attempts.
     async fn run<T: Send + 'static>(&self, caller: &Caller, work: &Work<T>) -> (Result<T>, Plan) {
-        let share = &caller.share;
         let mut runs = 1;
-        let memory = share.nothing_of(Resource::Responses);
+        let memory = ResponseMemory::new(&caller.share);
         let mut budget = Budget { has_thread: false, memory, time_ms: None };
         loop {
             let (result, plan);
@@ -221,11 +220,9 @@ impl<B: MemberApi> Member<B> {
             match result {
                 _ if runs == RUNS_MAX => return (result, plan),
                 Err(Error::Needs(Need::Thread)) => budget.has_thread = true,
-                Err(Error::Needs(Need::Memory(bytes))) => {
-                    // Release the memory before waiting for more. Otherwise two transactions could
-                    // each wait for the memory that the other holds.
-                    budget.memory.resize(0);
-                    budget.memory = Box::pin(share.reserve(Resource::Responses, bytes)).await;
+                Err(Error::Needs(Need::Memory)) => {
+                    drop(plan);
+                    Box::pin(budget.memory.wait()).await;
                 }
                 Err(Error::Needs(Need::Time)) => match Box::pin(self.api.know_time()).await {
                     Ok(()) => budget.time_ms = Some(self.api.time_ms()),
@@ -233,7 +230,7 @@ impl<B: MemberApi> Member<B> {
                 },
                 // The next attempt begins at the current revision, and with the current roles.
                 Err(Error::Store(KvError::Compacted | KvError::AuthOldRevision)) => {}
-                result => return (result, plan),
+                result => return (result, plan.with_memory(budget.memory)),
             }
             runs += 1;
         }

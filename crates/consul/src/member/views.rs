@@ -32,7 +32,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use jangada_kv::ReadHandle;
-use jangada_listen::NotServing;
+use jangada_listen::{NotServing, SMALL_BYTES};
 use jangada_ops::RequestError;
 use jangada_store::MemberApi;
 use quick_cache::Weighter;
@@ -69,6 +69,11 @@ pub(crate) struct View {
 }
 
 impl View {
+    /// Estimates the memory that the view takes, in bytes.
+    fn bytes(&self) -> usize {
+        VIEW_BYTES + self.answer.bytes() + self.spans.bytes()
+    }
+
     /// Whether the answer may differ from the one that a client has seen with `index`.
     fn has_changed_since(&self, index: i64, store: &ReadHandle) -> bool {
         // A restore from a backup takes keys back to older revisions, and compacts beyond every
@@ -122,7 +127,7 @@ struct ByMemory;
 
 impl Weighter<Key, Arc<View>> for ByMemory {
     fn weight(&self, key: &Key, view: &Arc<View>) -> u64 {
-        (VIEW_BYTES + key.0.bytes() + view.answer.bytes() + view.spans.bytes()) as u64
+        (key.0.bytes() + view.bytes()) as u64
     }
 }
 
@@ -255,7 +260,7 @@ impl<B: MemberApi> Member<B> {
     }
 
     /// Runs a refresh task: sends a new view of the query after each change, until no request waits
-    /// for it any more, or computing a view fails.
+    /// for it any more, or a view cannot be computed or kept.
     async fn refresh(
         &self,
         caller: &Caller,
@@ -264,7 +269,13 @@ impl<B: MemberApi> Member<B> {
         sender: &watch::Sender<Update>,
     ) {
         let store = self.api.store();
-        loop {
+        let error = loop {
+            // The cache may drop the view, which this task keeps for as long as a query waits.
+            let is_large = view.bytes() >= SMALL_BYTES;
+            let counted = is_large.then(|| caller.share.claim_shared(view.clone(), view.bytes()));
+            if counted.as_ref().is_some_and(Option::is_none) {
+                break RequestError::Busy.into();
+            }
             let watches = view.spans.watch(store);
             let changed = poll_fn(|task| {
                 watches.iter().for_each(|watch| watch.arm(task.waker())); // invariant 2
@@ -278,13 +289,12 @@ impl<B: MemberApi> Member<B> {
             // The future is boxed to keep the task small, because most refresh tasks only wait.
             match Box::pin(self.view(caller, key)).await {
                 Ok(next) => view = next,
-                Err(error) => {
-                    self.views.refresh_tasks().remove(key);
-                    return drop(sender.send_replace(Some(Err(error))));
-                }
+                Err(error) => break error,
             }
             sender.send_replace(Some(Ok(Arc::clone(&view))));
-        }
+        };
+        self.views.refresh_tasks().remove(key);
+        sender.send_replace(Some(Err(error)));
     }
 
     /// Waits until a refresh task has no subscribers, and then unregisters the task. A request may

@@ -130,15 +130,15 @@ impl<B: MemberApi> Member<B> {
     /// Revokes the leases whose keys `plan` has deleted or replaced. Otherwise each lease would
     /// stay for its TTL, which can be days. The result does not matter to the client, so a
     /// background task does this.
-    fn revoke(&self, plan: Plan) {
-        if plan.unused_leases.is_empty() {
+    fn revoke(&self, Plan { unused_leases, auth_version, .. }: Plan) {
+        if unused_leases.is_empty() {
             return;
         }
         let api = self.api.clone();
         (self.spawn)(Box::pin(async move {
-            for id in &plan.unused_leases {
+            for id in &unused_leases {
                 let revoke = Command::Lease(LeaseCommand::Revoke { id: *id });
-                drop(api.propose(as_root(&plan, revoke)).await);
+                drop(api.propose(as_root(auth_version, revoke)).await);
             }
         }));
     }
@@ -168,7 +168,7 @@ impl<B: MemberApi> Member<B> {
                 }
             }
         };
-        Ok(self.api.propose(as_root(plan, command)).await?)
+        Ok(self.api.propose(as_root(plan.auth_version, command)).await?)
     }
 }
 
@@ -177,8 +177,8 @@ impl<B: MemberApi> Member<B> {
 /// A transaction also writes keys that no role covers, such as the indexes, so the command cannot
 /// run as the user. The transaction has checked the user's roles itself, and the command carries
 /// the auth revision of that check. The store refuses the command if roles have changed since.
-fn as_root(plan: &Plan, command: Command) -> Command {
-    match plan.auth_version {
+fn as_root(auth_version: u64, command: Command) -> Command {
+    match auth_version {
         0 => command,
         revision => {
             Command::Authenticated(AuthInfo { user: ROOT_USER.into(), revision }, command.into())

@@ -5,10 +5,13 @@
 //! the clients that block on it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
-use serde_json::{Map, Value, json};
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
 
-use super::{NodeFilter, Selection, json};
+use super::json::{Array, Object};
+use super::{NodeFilter, Page, Selection, json};
 use crate::error::Result;
 use crate::state::catalog::{all_on_node, may_check};
 use crate::state::paths::{self, CHECKS, Kind, NODES, SERVICES};
@@ -21,66 +24,101 @@ impl NodeFilter {
         self.0.iter().all(has)
     }
 
-    /// Whether the node with the name `node` matches the filter. An empty filter does not read the
-    /// node, so that the query does not depend on it.
+    /// Whether the node with the name `node` matches the filter, as far as the user can tell. An
+    /// empty filter does not read the node, so that the query does not depend on it.
     fn admits(&self, txn: &mut Transaction<'_>, node: &str) -> Result<bool> {
-        Ok(self.0.is_empty()
-            || txn.record::<Node>(&paths::node(node))?.is_some_and(|node| self.matches(&node)))
+        Ok(self.0.is_empty() || readable_node(txn, node)?.is_some_and(|node| self.matches(&node)))
     }
 }
 
-/// An instance with its node. `checks` is empty unless [`select_checked`] has filled it with the
-/// checks of both.
+/// Whether a query needs the checks of its instances and nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Checks {
+    Read,
+    Skip,
+}
+
+/// An instance with its node and its own checks.
 pub(super) struct Entry {
     pub(super) instance: Stored<Instance>,
-    pub(super) node: Stored<Node>,
+    pub(super) host: Rc<Host>,
     checks: Vec<Stored<Check>>,
 }
 
 impl Entry {
-    /// Returns the worst status of the checks. An instance without checks passes.
+    /// Returns the worst status of the checks of the instance and its node.
     pub(super) fn status(&self) -> Status {
-        self.checks.iter().map(|check| check.status).max().unwrap_or(Status::Passing)
+        worst_status(&self.checks).max(self.host.status)
     }
 }
 
-/// Returns the selected instances with their nodes, but without checks. Returns none if the user
-/// may not read the service.
-fn select(txn: &mut Transaction<'_>, selection: &Selection) -> Result<Vec<Entry>> {
+/// Returns the worst status of `checks`. Without any, the status is passing.
+fn worst_status(checks: &[Stored<Check>]) -> Status {
+    checks.iter().map(|check| check.status).max().unwrap_or(Status::Passing)
+}
+
+/// A node with its own checks, as the user may see them. Its instances share it.
+pub(super) struct Host {
+    pub(super) node: Stored<Node>,
+    checks: Vec<Stored<Check>>,
+    /// The worst status of the node's checks, also of those that the user may not see.
+    status: Status,
+}
+
+impl Host {
+    /// Reads a node. A user who may not read the node gets only its name and its address, without
+    /// which the instances on it could not be reached.
+    fn read(txn: &mut Transaction<'_>, name: &str, wanted: Checks) -> Result<Option<Rc<Host>>> {
+        let path = paths::node(name);
+        let Some(mut node) = txn.record::<Node>(&path)? else { return Ok(None) };
+        let mut checks = Vec::new();
+        if wanted == Checks::Read {
+            checks = txn.records(&paths::checks_of("", name, ""))?;
+            checks.extend(json::serf_health(&node));
+        }
+        let status = worst_status(&checks);
+        if !txn.may(Right::Read, &path)? {
+            let Node { node: name, address, .. } = std::mem::take(&mut node.value);
+            node.value = Node { node: name, address, ..Node::default() };
+            checks.clear();
+        }
+        Ok(Some(Rc::new(Host { node, checks, status })))
+    }
+}
+
+/// Returns the selected instances with their nodes. Returns none if the user may not read the
+/// service.
+pub(super) fn select(
+    txn: &mut Transaction<'_>,
+    selection: &Selection,
+    wanted: Checks,
+) -> Result<Vec<Entry>> {
     let prefix = paths::service(&selection.service);
     let mut entries = Vec::new();
     if !txn.may_all(Right::Read, &prefix)? {
         return Ok(entries);
     }
+    // The instances are ordered by node, so each node is read once.
+    let (mut path, mut host) = (String::new(), None);
     for instance in txn.records::<Instance>(&prefix)? {
-        if selection.tags.iter().all(|tag| instance.has_tag(tag))
-            && let Some(node) = txn.record::<Node>(&paths::node(&instance.node))?
-            && selection.nodes.matches(&node)
-        {
-            entries.push(Entry { instance, node, checks: Vec::new() });
+        if !selection.tags.iter().all(|tag| instance.has_tag(tag)) {
+            continue;
         }
+        if std::mem::replace(&mut path, paths::node(&instance.node)) != path {
+            host = Host::read(txn, &instance.node, wanted)?;
+            host.take_if(|host| !selection.nodes.matches(&host.node));
+        }
+        entries.extend(host.clone().map(|host| Entry { instance, host, checks: Vec::new() }));
     }
-    Ok(entries)
-}
-
-/// Returns the selected instances with their nodes, and with the checks of both.
-pub(super) fn select_checked(
-    txn: &mut Transaction<'_>,
-    selection: &Selection,
-) -> Result<Vec<Entry>> {
-    let mut entries = select(txn, selection)?;
-    if entries.is_empty() {
-        return Ok(entries);
-    }
-    let mut checks = BTreeMap::<String, Vec<_>>::new();
-    for check in txn.records::<Check>(&paths::checks_of_service(&selection.service))? {
-        let owner = paths::checks_of(&check.service_name, &check.node, &check.service_id);
-        checks.entry(owner).or_default().push(check);
-    }
-    for entry in &mut entries {
-        entry.checks = txn.records(&paths::checks_of("", &entry.node.node, ""))?;
-        entry.checks.extend(json::serf_health(&entry.node));
-        entry.checks.extend(checks.remove(&entry.instance.checks()).unwrap_or_default());
+    if wanted == Checks::Read && !entries.is_empty() {
+        let mut checks = BTreeMap::<String, Vec<_>>::new();
+        for check in txn.records::<Check>(&paths::checks_of_service(&selection.service))? {
+            let owner = paths::checks_of(&check.service_name, &check.node, &check.service_id);
+            checks.entry(owner).or_default().push(check);
+        }
+        for entry in &mut entries {
+            entry.checks = checks.remove(&entry.instance.checks()).unwrap_or_default();
+        }
     }
     Ok(entries)
 }
@@ -90,9 +128,10 @@ pub(super) fn instances(
     txn: &mut Transaction<'_>,
     selection: &Selection,
     datacenter: &str,
-) -> Result<Value> {
-    let render = |entry: &Entry| json::catalog_entry(&entry.instance, &entry.node, datacenter);
-    Ok(select(txn, selection)?.iter().map(render).collect())
+) -> Result<Page> {
+    let render = |entry: &Entry| json::catalog_entry(&entry.instance, &entry.host.node, datacenter);
+    let entries = select(txn, selection, Checks::Skip)?;
+    Page::render(txn, &Array(entries.iter().map(render)))
 }
 
 /// Answers `/v1/health/service/`.
@@ -101,49 +140,48 @@ pub(super) fn health(
     selection: &Selection,
     only_passing: bool,
     datacenter: &str,
-) -> Result<Value> {
-    let render = |Entry { instance, node, checks }: &Entry| {
-        let check = |check: &Stored<Check>| {
-            json::check(check, if check.service_id.is_empty() { &[] } else { &instance.tags })
-        };
-        // The object is built directly, because `json!` would copy each part.
-        Value::from_iter([
-            ("Node", json::node(node, datacenter)),
-            ("Service", json::instance(instance)),
-            ("Checks", checks.iter().map(check).collect()),
-        ])
-    };
-    let entries = select_checked(txn, selection)?;
-    Ok(entries
-        .iter()
-        .filter(|entry| !only_passing || entry.status() == Status::Passing)
-        .map(render)
-        .collect())
+) -> Result<Page> {
+    #[derive(Serialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Health<C> {
+        checks: C,
+        node: Value,
+        service: Value,
+    }
+    let mut entries = select(txn, selection, Checks::Read)?;
+    entries.retain(|entry| !only_passing || entry.status() == Status::Passing);
+    let rendered = entries.iter().map(|Entry { instance, host, checks }| {
+        let of_node = host.checks.iter().map(|check| json::check(check, &[]));
+        let own = checks.iter().map(|check| json::check(check, &instance.tags));
+        let node = json::node(&host.node, datacenter);
+        Health { checks: Array(of_node.chain(own)), node, service: json::instance(instance) }
+    });
+    Page::render(txn, &Array(rendered))
 }
 
 /// Returns the name of each service, with the tags of all its instances on the matching nodes.
-pub(super) fn services(txn: &mut Transaction<'_>, nodes: &NodeFilter) -> Result<Value> {
+pub(super) fn services(txn: &mut Transaction<'_>, nodes: &NodeFilter) -> Result<Page> {
     let mut services = BTreeMap::<String, BTreeSet<String>>::new();
     for instance in txn.records::<Instance>(SERVICES)? {
         if may_read(txn, &instance)? && nodes.admits(txn, &instance.node)? {
             services.entry(instance.value.service).or_default().extend(instance.value.tags);
         }
     }
-    Ok(json!(services))
+    Page::render(txn, &services)
 }
 
 pub(super) fn nodes(
     txn: &mut Transaction<'_>,
     filter: &NodeFilter,
     datacenter: &str,
-) -> Result<Value> {
+) -> Result<Page> {
     let mut nodes = Vec::new();
     for node in txn.records::<Node>(NODES)? {
         if filter.matches(&node) && txn.may(Right::Read, &paths::node(&node.node))? {
-            nodes.push(json::node(&node, datacenter));
+            nodes.push(node);
         }
     }
-    Ok(nodes.into())
+    Page::render(txn, &Array(nodes.iter().map(|node| json::node(node, datacenter))))
 }
 
 /// Returns a node, or `None` if it is missing or the user may not read it.
@@ -158,17 +196,25 @@ pub(super) fn node(
     name: &str,
     is_by_id: bool,
     datacenter: &str,
-) -> Result<Value> {
+) -> Result<Page> {
+    #[derive(Serialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Services<S> {
+        node: Value,
+        services: S,
+    }
     let Some(node) = readable_node(txn, name)? else {
-        return Ok(if is_by_id { Value::Null } else { json!({"Node": null, "Services": null}) });
+        let nothing = if is_by_id { Value::Null } else { json!({"Node": null, "Services": null}) };
+        return Ok(Page::json(&nothing));
     };
+    let node = json::node(&node, datacenter);
     let instances = instances_of_node(txn, name)?;
-    let rendered = instances.iter().map(|instance| (instance.id.clone(), json::instance(instance)));
-    let services: Value = match is_by_id {
-        true => Map::from_iter(rendered).into(),
-        false => rendered.map(|(_, instance)| instance).collect(),
-    };
-    Ok(json!({"Node": json::node(&node, datacenter), "Services": services}))
+    let rendered = instances.iter().map(json::instance);
+    if is_by_id {
+        let ids = instances.iter().map(|instance| &instance.id);
+        return Page::render(txn, &Services { node, services: Object(ids.zip(rendered)) });
+    }
+    Page::render(txn, &Services { node, services: Array(rendered) })
 }
 
 /// Returns the instances on `node` that the user may read.
@@ -193,12 +239,12 @@ pub(super) fn checks_of_service(
     txn: &mut Transaction<'_>,
     name: &str,
     nodes: &NodeFilter,
-) -> Result<Value> {
+) -> Result<Page> {
     let checks = txn.records(&paths::checks_of_service(name))?;
-    render_checks(txn, checks, nodes).map(Value::from)
+    render_checks(txn, checks, nodes)
 }
 
-pub(super) fn checks_of_node(txn: &mut Transaction<'_>, name: &str) -> Result<Vec<Value>> {
+pub(super) fn checks_of_node(txn: &mut Transaction<'_>, name: &str) -> Result<Page> {
     let mut checks = all_on_node(txn, Kind::Check, name)?;
     checks.extend(txn.record(&paths::node(name))?.as_ref().and_then(json::serf_health));
     render_checks(txn, checks, &NodeFilter::default())
@@ -209,42 +255,75 @@ pub(super) fn checks_in_state(
     txn: &mut Transaction<'_>,
     state: &str,
     nodes: &NodeFilter,
-) -> Result<Value> {
+) -> Result<Page> {
     let mut checks = txn.records::<Check>(CHECKS)?;
     checks.extend(txn.records(NODES)?.iter().filter_map(json::serf_health));
     checks.retain(|check| state == "any" || check.status.name() == state);
-    render_checks(txn, checks, nodes).map(Value::from)
+    render_checks(txn, checks, nodes)
 }
 
-/// Renders checks as JSON, sorted by node and ID, each with the tags of its instance. Leaves out
-/// the checks that the user may not read, and those on nodes that do not match `nodes`.
-pub(super) fn render_checks(
+fn render_checks(
     txn: &mut Transaction<'_>,
-    mut checks: Vec<Stored<Check>>,
+    checks: Vec<Stored<Check>>,
     nodes: &NodeFilter,
-) -> Result<Vec<Value>> {
-    checks.sort_by(|a, b| (&a.node, &a.id).cmp(&(&b.node, &b.id)));
-    // The tags by service prefix and instance path. Each service is read as one range, because a
-    // blocking query would need a watch for each of thousands of single keys.
-    let mut tags = BTreeMap::<String, BTreeMap<String, Vec<String>>>::new();
-    let mut rendered = Vec::new();
-    for check in &checks {
-        if !may_check(txn, Right::Read, check)? || !nodes.admits(txn, &check.node)? {
-            continue;
+) -> Result<Page> {
+    let shown = Tags::default().show(txn, checks, nodes)?;
+    Page::render(txn, &shown)
+}
+
+/// A check with the tags of its instance, which all checks of that instance share.
+pub(super) struct ShownCheck {
+    pub(super) check: Stored<Check>,
+    tags: Rc<[String]>,
+}
+
+impl Serialize for ShownCheck {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        json::check(&self.check, &self.tags).serialize(serializer)
+    }
+}
+
+/// The tags of instances, by the prefix of the service and the path of the instance. Each service
+/// is read as one range, because a blocking query would need a watch for each of thousands of
+/// single keys.
+#[derive(Default)]
+pub(super) struct Tags(BTreeMap<String, BTreeMap<String, Rc<[String]>>>);
+
+impl Tags {
+    /// Sorts checks by node and ID, and gives each its tags. Leaves out the checks that the user
+    /// may not read, and those on nodes that do not match `nodes`.
+    pub(super) fn show(
+        &mut self,
+        txn: &mut Transaction<'_>,
+        mut checks: Vec<Stored<Check>>,
+        nodes: &NodeFilter,
+    ) -> Result<Vec<ShownCheck>> {
+        checks.sort_by(|a, b| (&a.node, &a.id).cmp(&(&b.node, &b.id)));
+        let mut shown = Vec::new();
+        // The last node, and whether it matches.
+        let (mut node, mut is_admitted) = (None, false);
+        for check in checks {
+            if !may_check(txn, Right::Read, &check)? {
+                continue;
+            }
+            if node.as_ref() != Some(&check.node) {
+                (node, is_admitted) = (Some(check.node.clone()), nodes.admits(txn, &check.node)?);
+            }
+            if is_admitted {
+                shown.push(ShownCheck { tags: self.of(txn, &check)?, check });
+            }
         }
-        let Some(service) = check.service() else {
-            rendered.push(json::check(check, &[]));
-            continue;
-        };
-        if !tags.contains_key(&service) {
+        Ok(shown)
+    }
+
+    fn of(&mut self, txn: &mut Transaction<'_>, check: &Check) -> Result<Rc<[String]>> {
+        let Some(service) = check.service() else { return Ok(Rc::default()) };
+        if !self.0.contains_key(&service) {
             let instances = txn.records::<Instance>(&service)?.into_iter();
-            tags.insert(
-                service.clone(),
-                instances.map(|instance| (instance.path(), instance.value.tags)).collect(),
-            );
+            let tags = instances.map(|instance| (instance.path(), instance.value.tags.into()));
+            self.0.insert(service.clone(), tags.collect());
         }
         let instance = paths::instance(&check.service_name, &check.node, &check.service_id);
-        rendered.push(json::check(check, tags[&service].get(&instance).map_or(&[], Vec::as_slice)));
+        Ok(self.0[&service].get(&instance).cloned().unwrap_or_default())
     }
-    Ok(rendered)
 }

@@ -8,7 +8,7 @@ use hickory_proto::rr::Name;
 use hickory_proto::rr::rdata::SRV;
 
 use super::Selection;
-use super::catalog::{Entry, readable_node, select_checked};
+use super::catalog::{Checks, Entry, readable_node, select};
 use crate::error::Result;
 use crate::settings::Settings;
 use crate::state::records::Status;
@@ -60,7 +60,7 @@ pub(super) fn service(
     selection: &Selection,
     settings: &Settings,
 ) -> Result<Endpoints> {
-    let mut entries = select_checked(txn, selection)?;
+    let mut entries = select(txn, selection, Checks::Read)?;
     entries.retain(|entry| entry.status() != Status::Critical);
     let mut seen = BTreeSet::new();
     let distinct =
@@ -77,8 +77,8 @@ pub(super) fn node(txn: &mut Transaction<'_>, name: &str) -> Result<Endpoints> {
 }
 
 /// Returns the address of an instance, or that of its node if the instance has none.
-fn address_of(Entry { instance, node, .. }: &Entry) -> &str {
-    if instance.address.is_empty() { &node.address } else { &instance.address }
+fn address_of(Entry { instance, host, .. }: &Entry) -> &str {
+    if instance.address.is_empty() { &host.node.address } else { &instance.address }
 }
 
 /// Returns the SRV record of an instance, with the IP address of its target if that is known.
@@ -93,7 +93,7 @@ fn address_of(Entry { instance, node, .. }: &Entry) -> &str {
 ///
 /// The last form is also used if the node's name is not valid in DNS.
 fn target_of(entry: &Entry, settings: &Settings) -> Option<(SRV, Option<IpAddr>)> {
-    let Entry { instance, node, .. } = entry;
+    let (instance, node) = (&entry.instance, &entry.host.node);
     let Settings { datacenter, domain, .. } = settings;
     let address = address_of(entry).parse::<IpAddr>().ok();
     let of_node = || name_of(&format!("{}.node.{datacenter}.{domain}", node.node));

@@ -1,10 +1,31 @@
 //! Renders the stored records as the JSON of Consul's responses.
 
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::state::records::{Check, Instance, Node, Protocol, Source, Status};
 use crate::state::sessions::{SERF_HEALTH, Session};
 use crate::storage::Stored;
+
+/// A JSON array whose items are produced one at a time while it is written. A tree of [`Value`]s
+/// for a whole list would take ten times the memory of its text.
+#[derive(Clone)]
+pub(crate) struct Array<I>(pub(crate) I);
+
+impl<I: Iterator<Item: Serialize> + Clone> Serialize for Array<I> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.clone())
+    }
+}
+
+/// As [`Array`], for an object. The items are pairs of a name and a value.
+pub(super) struct Object<I>(pub(super) I);
+
+impl<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)> + Clone> Serialize for Object<I> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.clone())
+    }
+}
 
 pub(crate) fn session(session: &Stored<Session>) -> Value {
     let by_id: Vec<Value> = session.service_checks.iter().map(|id| json!({"ID": id})).collect();

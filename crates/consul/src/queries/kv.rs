@@ -1,9 +1,8 @@
 //! Answers the reads of keys and sessions.
 
 use http::StatusCode;
-use serde_json::Value;
 
-use super::{Answer, Page, json};
+use super::{Answer, Array, Page, json};
 use crate::error::Result;
 use crate::state::paths::{self, KV, SESSIONS};
 use crate::state::sessions::Session;
@@ -15,13 +14,14 @@ pub(super) fn key(txn: &mut Transaction<'_>, key: &str, is_raw: bool) -> Result<
     let Some(entry) = kv::get(txn, key)? else { return Ok(missing().into()) };
     // Clients pass the answer's index to `cas`, so it must be the key's own `ModifyIndex`.
     let index = Some(entry.modify_index);
-    let page = if is_raw { Page::text(StatusCode::OK, entry.value) } else { Page::json(&[entry]) };
+    let page =
+        if is_raw { Page::text(StatusCode::OK, entry.value) } else { Page::render(txn, &[entry])? };
     Ok(Answer::Http { page, index })
 }
 
 pub(super) fn tree(txn: &mut Transaction<'_>, prefix: &str) -> Result<Page> {
     let entries = kv::list(txn, prefix)?;
-    Ok(if entries.is_empty() { empty_folder(txn, prefix) } else { Page::json(&entries) })
+    Ok(if entries.is_empty() { empty_folder(txn, prefix) } else { Page::render(txn, &entries)? })
 }
 
 /// Lists the keys below `prefix`, each cut off after the first `separator` that follows the prefix.
@@ -36,7 +36,7 @@ pub(super) fn keys(txn: &mut Transaction<'_>, prefix: &str, separator: &str) -> 
     }
     keys.dedup();
     let is_missing = keys.is_empty() && !prefix.is_empty();
-    Ok(if is_missing { empty_folder(txn, prefix) } else { Page::json(&keys) })
+    Ok(if is_missing { empty_folder(txn, prefix) } else { Page::render(txn, &keys)? })
 }
 
 /// Answers 404 for a prefix without keys, and makes the query depend on the parent folder too.
@@ -56,22 +56,23 @@ fn missing() -> Page {
 }
 
 /// Returns the sessions among `ids` that exist, or none if the user may not read sessions.
-pub(super) fn sessions(txn: &mut Transaction<'_>, ids: &[String]) -> Result<Value> {
+pub(super) fn sessions(txn: &mut Transaction<'_>, ids: &[String]) -> Result<Page> {
     let mut found = Vec::new();
     if txn.may_all(Right::Read, SESSIONS)? {
         for id in ids {
             found.extend(txn.record::<Session>(&paths::session(id))?);
         }
     }
-    Ok(found.iter().map(json::session).collect())
+    Page::render(txn, &Array(found.iter().map(json::session)))
 }
 
-pub(super) fn all_sessions(txn: &mut Transaction<'_>) -> Result<Value> {
+pub(super) fn all_sessions(txn: &mut Transaction<'_>) -> Result<Page> {
     let may_read = txn.may_all(Right::Read, SESSIONS)?;
-    Ok(txn.records(SESSIONS)?.iter().filter(|_| may_read).map(json::session).collect())
+    let sessions = txn.records(SESSIONS)?;
+    Page::render(txn, &Array(sessions.iter().filter(|_| may_read).map(json::session)))
 }
 
-pub(super) fn sessions_of_node(txn: &mut Transaction<'_>, node: &str) -> Result<Value> {
+pub(super) fn sessions_of_node(txn: &mut Transaction<'_>, node: &str) -> Result<Page> {
     let ids = sessions::bound_to(txn, &paths::node(node))?;
     sessions(txn, &ids)
 }

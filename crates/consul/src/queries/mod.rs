@@ -19,7 +19,7 @@ use crate::settings::Settings;
 use crate::state::records::Labels;
 use crate::storage::Transaction;
 pub(crate) use dns::{Endpoints, address_of_label};
-pub(crate) use json::session as session_json;
+pub(crate) use json::{Array, session as session_json};
 
 /// A read request. In the variants for `/v1/agent/`, the node is the caller's.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -113,8 +113,17 @@ pub(crate) struct Page {
 impl Page {
     pub(crate) const JSON: &str = "application/json";
 
+    /// Returns a page of JSON that is small, or whose memory the caller has taken already.
     pub(crate) fn json(value: &impl Serialize) -> Page {
-        let mut body = serde_json::to_vec(value).expect("an answer can be written as JSON");
+        Page::of_json(serde_json::to_vec(value).expect("an answer can be written as JSON"))
+    }
+
+    /// Returns a page of JSON that is written within the budget of `txn`.
+    fn render(txn: &mut Transaction<'_>, value: &impl Serialize) -> Result<Page> {
+        txn.render(value).map(Page::of_json)
+    }
+
+    fn of_json(mut body: Vec<u8>) -> Page {
         // The cache counts only the body's length, so the body must not keep spare capacity.
         body.shrink_to_fit();
         Page { content_type: Page::JSON, ..Page::text(StatusCode::OK, body) }
@@ -162,36 +171,34 @@ impl Query {
     /// Computes the answer from the keys that `txn` sees.
     pub(crate) fn answer(&self, txn: &mut Transaction<'_>, settings: &Settings) -> Result<Answer> {
         let datacenter = &settings.datacenter;
-        let json = match self {
+        let page = match self {
             Query::Key { key, is_raw } => return kv::key(txn, key, *is_raw),
-            Query::Tree(prefix) => return kv::tree(txn, prefix).map(Answer::from),
-            Query::Keys { prefix, separator } => {
-                return kv::keys(txn, prefix, separator).map(Answer::from);
-            }
-            Query::Session(id) => kv::sessions(txn, std::slice::from_ref(id))?,
-            Query::Sessions => kv::all_sessions(txn)?,
-            Query::SessionsOfNode(node) => kv::sessions_of_node(txn, node)?,
-            Query::Services(nodes) => catalog::services(txn, nodes)?,
-            Query::Nodes(nodes) => catalog::nodes(txn, nodes, datacenter)?,
-            Query::Node { node, is_by_id } => catalog::node(txn, node, *is_by_id, datacenter)?,
-            Query::Instances(selection) => catalog::instances(txn, selection, datacenter)?,
+            Query::Tree(prefix) => kv::tree(txn, prefix),
+            Query::Keys { prefix, separator } => kv::keys(txn, prefix, separator),
+            Query::Session(id) => kv::sessions(txn, std::slice::from_ref(id)),
+            Query::Sessions => kv::all_sessions(txn),
+            Query::SessionsOfNode(node) => kv::sessions_of_node(txn, node),
+            Query::Services(nodes) => catalog::services(txn, nodes),
+            Query::Nodes(nodes) => catalog::nodes(txn, nodes, datacenter),
+            Query::Node { node, is_by_id } => catalog::node(txn, node, *is_by_id, datacenter),
+            Query::Instances(selection) => catalog::instances(txn, selection, datacenter),
             Query::Health { selection, only_passing } => {
-                catalog::health(txn, selection, *only_passing, datacenter)?
+                catalog::health(txn, selection, *only_passing, datacenter)
             }
-            Query::ChecksOfService(name, nodes) => catalog::checks_of_service(txn, name, nodes)?,
-            Query::ChecksOfNode(node) => catalog::checks_of_node(txn, node)?.into(),
-            Query::ChecksInState(state, nodes) => catalog::checks_in_state(txn, state, nodes)?,
-            Query::AgentServices(node) => agent::services(txn, node, datacenter)?,
+            Query::ChecksOfService(name, nodes) => catalog::checks_of_service(txn, name, nodes),
+            Query::ChecksOfNode(node) => catalog::checks_of_node(txn, node),
+            Query::ChecksInState(state, nodes) => catalog::checks_in_state(txn, state, nodes),
+            Query::AgentServices(node) => agent::services(txn, node, datacenter),
             Query::AgentService { node, id } => return agent::service(txn, node, id, datacenter),
-            Query::AgentChecks(node) => agent::checks(txn, node)?,
+            Query::AgentChecks(node) => agent::checks(txn, node),
             Query::AgentHealth { node, of, is_text } => {
-                return agent::health(txn, node, of, *is_text, datacenter).map(Answer::from);
+                agent::health(txn, node, of, *is_text, datacenter)
             }
             Query::DnsService(selection) => {
                 return dns::service(txn, selection, settings).map(Answer::Dns);
             }
             Query::DnsNode(node) => return dns::node(txn, node).map(Answer::Dns),
         };
-        Ok(Page::json(&json).into())
+        page.map(Answer::from)
     }
 }

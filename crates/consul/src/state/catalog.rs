@@ -3,13 +3,11 @@
 //! The `remove_*` functions check the user's permission. The `erase_*` functions delete records
 //! without that check, for callers that have already made it.
 
-use serde::de::DeserializeOwned;
-
 use super::paths::{self, Kind};
 use super::records::{Check, Instance, Node, Source, Status};
 use super::{sessions, timers};
 use crate::error::{Error, Result};
-use crate::storage::{Right, Row, Stored, Transaction};
+use crate::storage::{Record, Right, Row, Stored, Transaction};
 
 /// The ID of the check that marks a node's maintenance, as in Consul.
 const NODE_MAINTENANCE: &str = "_node_maintenance";
@@ -127,7 +125,7 @@ impl Registration {
 }
 
 /// Looks up the instance or check with the ID `id` in the index of `node`.
-pub(crate) fn on_node<T: DeserializeOwned>(
+pub(crate) fn on_node<T: Record>(
     txn: &mut Transaction<'_>,
     kind: Kind,
     node: &str,
@@ -137,7 +135,7 @@ pub(crate) fn on_node<T: DeserializeOwned>(
 }
 
 /// Returns all instances or all checks of `node`, in the order of its index.
-pub(crate) fn all_on_node<T: DeserializeOwned>(
+pub(crate) fn all_on_node<T: Record>(
     txn: &mut Transaction<'_>,
     kind: Kind,
     node: &str,
@@ -147,10 +145,7 @@ pub(crate) fn all_on_node<T: DeserializeOwned>(
 }
 
 /// Reads the record that an entry of a node's index points to.
-fn indexed<T: DeserializeOwned>(
-    txn: &mut Transaction<'_>,
-    entry: &Row,
-) -> Result<Option<Stored<T>>> {
+fn indexed<T: Record>(txn: &mut Transaction<'_>, entry: &Row) -> Result<Option<Stored<T>>> {
     txn.record(&String::from_utf8_lossy(&entry.value))
 }
 
@@ -159,7 +154,7 @@ fn indexed<T: DeserializeOwned>(
 /// The search never extends to other nodes, because hosts often use the same IDs. If `n1` and `n2`
 /// both have an instance `web`, and `n1` deregisters twice, the second request must not remove the
 /// instance of `n2`.
-pub(crate) fn find<T: DeserializeOwned>(
+pub(crate) fn find<T: Record>(
     txn: &mut Transaction<'_>,
     kind: Kind,
     node: &str,

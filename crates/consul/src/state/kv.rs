@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::paths::{self, DELAYS, KV, META};
 use super::sessions::{self, Behavior};
 use crate::error::Result;
-use crate::storage::{Right, Row, Transaction, UNCOMMITTED};
+use crate::storage::{Record, Right, Row, Transaction, UNCOMMITTED};
 
 /// The flags and the lock of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -26,6 +26,8 @@ struct Meta {
     /// The ID of the session that holds the lock, or empty if the key is not locked.
     session: String,
 }
+
+impl Record for Meta {}
 
 /// A key, in the form of the API's responses.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]

@@ -7,6 +7,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::paths;
+use crate::storage::Record;
 
 /// Pairs of names and values, such as the metadata of a node.
 pub(crate) type Labels = BTreeMap<String, String>;
@@ -24,6 +25,12 @@ pub(crate) struct Node {
     /// Whether the node was created implicitly, for a client that called `/v1/agent/`. No client
     /// will deregister such a node, so the leader removes it once it has no instances or checks.
     pub(crate) is_agent: bool,
+}
+
+impl Record for Node {
+    fn own_path(&self) -> Option<String> {
+        Some(paths::node(&self.node))
+    }
 }
 
 impl Node {
@@ -75,6 +82,12 @@ pub(crate) struct Instance {
     pub(crate) meta: Option<Labels>,
     pub(crate) weights: Weights,
     pub(crate) enable_tag_override: bool,
+}
+
+impl Record for Instance {
+    fn own_path(&self) -> Option<String> {
+        Some(self.path())
+    }
 }
 
 impl Instance {
@@ -152,6 +165,12 @@ pub(crate) struct Check {
     /// How long the check may stay critical before the leader deregisters its instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) deregister_after_ms: Option<u64>,
+}
+
+impl Record for Check {
+    fn own_path(&self) -> Option<String> {
+        Some(self.path())
+    }
 }
 
 impl Check {

@@ -22,7 +22,7 @@ use super::paths::{self, Kind, SESSIONS};
 use super::records::{Check, Status};
 use super::{kv, timers};
 use crate::error::{Error, Result};
-use crate::storage::{Right, Stored, Transaction};
+use crate::storage::{Record, Right, Stored, Transaction};
 
 /// The ID of the check that Consul has for the liveness of a node's agent. Jangada has no agents,
 /// so this check always passes.
@@ -64,6 +64,12 @@ pub(crate) struct Session {
 pub(crate) enum Behavior {
     Release,
     Delete,
+}
+
+impl Record for Session {
+    fn own_path(&self) -> Option<String> {
+        Some(paths::session(&self.id))
+    }
 }
 
 impl Session {

@@ -18,6 +18,7 @@ use jangada_kv::auth::AuthInfo;
 use jangada_kv::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
 };
+use jangada_listen::ResponseMemory;
 
 use super::ROOT;
 use super::spans::{Span, Spans};
@@ -38,6 +39,8 @@ pub(crate) struct Plan {
     pub(super) writes: BTreeMap<Bytes, Write>,
     /// The ranges that are deleted as a whole.
     pub(super) cleared: Vec<Span>,
+    /// The memory of the transaction's reads and of its result, which counts while the plan exists.
+    pub(super) memory: Option<ResponseMemory>,
 }
 
 /// A read that the transaction's result depends on.
@@ -63,6 +66,11 @@ pub(super) enum Write {
 }
 
 impl Plan {
+    pub(crate) fn with_memory(mut self, memory: ResponseMemory) -> Plan {
+        self.memory = Some(memory);
+        self
+    }
+
     pub(crate) fn has_writes(&self) -> bool {
         !self.writes.is_empty() || !self.cleared.is_empty()
     }

@@ -1,10 +1,13 @@
 //! One run of a query or a change against a revision of the store.
 
+use std::collections::BTreeSet;
+use std::io;
 use std::ops::Deref;
 
 use bytes::Bytes;
+use http::StatusCode;
 use jangada_kv::{KeyValue, RangeRequest, RangeSlices, ReadHandle};
-use jangada_listen::{Grant, SMALL_BYTES};
+use jangada_listen::{NoRoom, ResponseMemory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -26,8 +29,14 @@ const INLINE_BYTES_MAX: usize = 64 << 10;
 const KEY_BYTES: usize = 128;
 
 /// How many bytes of memory are reserved for each byte that is read. They hold the stored value,
-/// the parsed record, and the JSON of the response.
+/// and what is parsed or copied from it.
 const MEMORY_FACTOR: usize = 4;
+
+/// How many bytes a request with an answer may take for each byte of the distinct keys that it
+/// reads, beyond the limiter's total for responses. That is enough to show each key once, so only
+/// an answer that repeats keys can be too large: a transaction that lists one folder many times, or
+/// the health of many instances on a node with many checks.
+const PROPORTION_MAX: usize = 2 * MEMORY_FACTOR;
 
 /// The resources that a transaction may use. A transaction that needs more fails with
 /// [`Error::Needs`].
@@ -35,11 +44,21 @@ const MEMORY_FACTOR: usize = 4;
 pub(crate) struct Budget {
     /// Whether the transaction runs on a thread that may block, and not on a connection's thread.
     pub(crate) has_thread: bool,
-    /// The memory reserved for the transaction's reads. The grant grows while the limiter has room.
-    pub(crate) memory: Grant,
+    /// The memory for the transaction's reads and its answer.
+    pub(crate) memory: ResponseMemory,
     /// The cluster time in Unix milliseconds, or `None` until the transaction has asked for it.
     pub(crate) time_ms: Option<u64>,
 }
+
+/// A value that is stored as JSON.
+pub(crate) trait Record: DeserializeOwned {
+    /// The path at which the record belongs, if its fields name one.
+    fn own_path(&self) -> Option<String> {
+        None
+    }
+}
+
+impl Record for u64 {}
 
 /// A key with its unparsed value.
 pub(crate) type Row = Stored<Bytes>;
@@ -86,8 +105,13 @@ impl Row {
 
     /// Parses the value as a JSON record. Returns `None` if the value is malformed, which can
     /// happen because etcd's clients can write these keys too.
-    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Option<Stored<T>> {
-        serde_json::from_slice(&self.value).ok().map(|record| self.with(record))
+    ///
+    /// Roles give rights to keys, so a record that names another key than its own is malformed too.
+    /// Otherwise a user could rewrite its own instance to name another's, and then deregister it.
+    pub(crate) fn parse<T: Record>(&self) -> Option<Stored<T>> {
+        let record: T = serde_json::from_slice(&self.value).ok()?;
+        let is_own = |path: String| self.key.strip_prefix(ROOT.as_bytes()) == Some(path.as_bytes());
+        record.own_path().is_none_or(is_own).then(|| self.with(record))
     }
 }
 
@@ -99,6 +123,12 @@ pub(crate) struct Transaction<'a> {
     budget: &'a mut Budget,
     /// The bytes read so far, including [`KEY_BYTES`] for each key and each lookup.
     read_bytes: usize,
+    /// The part of `read_bytes` for keys that had been read before.
+    repeated_bytes: usize,
+    /// The keys that were read, except by a transaction that is still small.
+    seen: BTreeSet<Bytes>,
+    /// The memory of the answer so far, in bytes.
+    answer_bytes: usize,
 }
 
 impl<'a> Transaction<'a> {
@@ -107,7 +137,8 @@ impl<'a> Transaction<'a> {
         let revision = guard.revision();
         let auth_version = store.auth_version();
         let plan = Plan { revision, auth_version, ..Plan::default() };
-        Transaction { store, plan, budget, read_bytes: 0 }
+        let seen = BTreeSet::new();
+        Transaction { store, plan, budget, read_bytes: 0, repeated_bytes: 0, seen, answer_bytes: 0 }
     }
 
     pub(crate) fn finish(self) -> Plan {
@@ -145,13 +176,13 @@ impl<'a> Transaction<'a> {
     }
 
     /// Reads and parses the record at `path`. Returns `None` if it is missing or malformed.
-    pub(crate) fn record<T: DeserializeOwned>(&mut self, path: &str) -> Result<Option<Stored<T>>> {
+    pub(crate) fn record<T: Record>(&mut self, path: &str) -> Result<Option<Stored<T>>> {
         Ok(self.get(path)?.and_then(|row| row.parse()))
     }
 
     /// Returns the well-formed records whose paths begin with `prefix`, in the order of their
     /// paths.
-    pub(crate) fn records<T: DeserializeOwned>(&mut self, prefix: &str) -> Result<Vec<Stored<T>>> {
+    pub(crate) fn records<T: Record>(&mut self, prefix: &str) -> Result<Vec<Stored<T>>> {
         Ok(self.list(prefix)?.iter().filter_map(Row::parse).collect())
     }
 
@@ -230,6 +261,27 @@ impl<'a> Transaction<'a> {
         self.plan.unused_leases.clear();
     }
 
+    /// Writes the JSON of an answer, and takes the memory as it grows. A large `answer` should
+    /// produce its parts only while it is serialised.
+    pub(crate) fn render(&mut self, answer: &impl Serialize) -> Result<Vec<u8>> {
+        let mut writer = AnswerWriter { txn: self, body: Vec::new(), error: None };
+        match serde_json::to_writer(&mut writer, answer) {
+            Ok(()) => Ok(writer.body),
+            Err(_) => Err(writer.error.expect("an answer can be written as JSON")),
+        }
+    }
+
+    /// Fails if the reads and the answer take memory [out of proportion](PROPORTION_MAX).
+    pub(crate) fn check_proportion(&self) -> Result<()> {
+        let own_bytes = PROPORTION_MAX * (self.read_bytes - self.repeated_bytes);
+        if self.memory_bytes().saturating_sub(own_bytes) <= self.budget.memory.total_bytes() {
+            return Ok(());
+        }
+        let text = "The answer repeats the same records too often for the server's memory. Ask \
+                    for less at once, or raise --client-memory.";
+        Err(Error::Refused(StatusCode::PAYLOAD_TOO_LARGE, text.to_owned()))
+    }
+
     /// Reads a key from the store. It neither records the read nor sees the transaction's own
     /// writes.
     fn stored(&mut self, key: &Bytes) -> Result<Option<Row>> {
@@ -283,8 +335,15 @@ impl<'a> Transaction<'a> {
                 true => slices.next(self.store)?,
                 false => slices.next_in_memory(self.store).ok_or(Error::Needs(Need::Thread))??,
             };
-            let bytes = slice.iter().map(|kv| KEY_BYTES + kv.key.len() + kv.value.len());
-            self.charge(KEY_BYTES + bytes.sum::<usize>())?;
+            self.read_bytes += KEY_BYTES;
+            for KeyValue { key, value, .. } in &slice {
+                let bytes = KEY_BYTES + key.len() + value.len();
+                self.read_bytes += bytes;
+                if self.read_bytes > INLINE_BYTES_MAX && !self.seen.insert(key.clone()) {
+                    self.repeated_bytes += bytes;
+                }
+            }
+            self.check_budget()?;
             rows.extend(slice.into_iter().map(Row::of));
             if slices.is_done() {
                 return Ok(rows);
@@ -295,17 +354,54 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Adds `bytes` to the amount read, and fails if the total exceeds the budget.
-    fn charge(&mut self, bytes: usize) -> Result<()> {
-        self.read_bytes += bytes;
-        if self.read_bytes > INLINE_BYTES_MAX && !self.budget.has_thread {
+    /// Fails unless the budget covers what has been read and rendered.
+    fn check_budget(&mut self) -> Result<()> {
+        let bytes = self.read_bytes.max(self.answer_bytes / MEMORY_FACTOR);
+        if bytes > INLINE_BYTES_MAX && !self.budget.has_thread {
             return Err(Error::Needs(Need::Thread));
         }
-        let memory = MEMORY_FACTOR * self.read_bytes;
-        if self.read_bytes >= SMALL_BYTES && !self.budget.memory.try_grow(memory) {
-            // Asking for twice the amount means that a long read restarts only a few times.
-            return Err(Error::Needs(Need::Memory(2 * memory)));
+        let memory_bytes = self.memory_bytes();
+        self.budget.memory.grow_to(memory_bytes).map_err(|NoRoom| Error::Needs(Need::Memory))
+    }
+
+    fn memory_bytes(&self) -> usize {
+        MEMORY_FACTOR * self.read_bytes + self.answer_bytes
+    }
+}
+
+/// Collects an answer within the budget of its transaction.
+struct AnswerWriter<'t, 'a> {
+    txn: &'t mut Transaction<'a>,
+    body: Vec<u8>,
+    /// Why a write has failed.
+    error: Option<Error>,
+}
+
+impl AnswerWriter<'_, '_> {
+    /// Makes room for `more` bytes, and a quarter of the body besides, so that it rarely moves.
+    fn grow(&mut self, more: usize) -> Result<()> {
+        let more = more + self.body.len() / 4 + KEY_BYTES;
+        self.txn.answer_bytes = self.body.len() + more;
+        self.txn.check_proportion()?;
+        self.txn.check_budget()?;
+        self.body.reserve_exact(more);
+        Ok(())
+    }
+}
+
+impl io::Write for AnswerWriter<'_, '_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.body.capacity() - self.body.len() < bytes.len()
+            && let Err(error) = self.grow(bytes.len())
+        {
+            self.error = Some(error);
+            return Err(io::ErrorKind::OutOfMemory.into());
         }
+        self.body.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }

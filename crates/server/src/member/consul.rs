@@ -101,7 +101,7 @@ impl ConsulFront {
             server.listen(self.consul.dns_over_tcp(limiter.clone()), tcp, Security::Plain)?;
             let _entered = self.clients.enter();
             let udp = tokio::net::UdpSocket::from_std(udp)?;
-            tasks.push(self.clients.spawn(self.consul.clone().dns_over_udp(udp)));
+            tasks.push(self.clients.spawn(self.consul.clone().dns_over_udp(udp, limiter.clone())));
         }
         Ok(tasks)
     }
