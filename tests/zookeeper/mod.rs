@@ -29,6 +29,7 @@ const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates");
 
 const PERSISTENT: i32 = 0;
 const EPHEMERAL: i32 = 1;
+const EPHEMERAL_SEQUENTIAL: i32 = 3;
 
 async fn data_on(port: u16, path: &str) -> Result<String, i32> {
     Client::connect(port).await.get(path).await.map(|(data, _)| data)
@@ -306,6 +307,82 @@ fn a_scheduled_backup_and_a_downloaded_snapshot_each_begin_a_new_ensemble() {
             assert_eq!(data_on(new.servers[0].port, "/kept").await.as_deref(), Ok("yes"));
             assert_eq!(data_on(new.servers[0].port, "/lock").await, Err(Code::NoNode as i32));
         }
+    });
+}
+
+#[test]
+fn a_guest_gets_a_guarded_node_on_no_port_and_each_attempt_is_audited() {
+    run(LIMIT, async {
+        let ensemble = Ensemble::start(1, "audit.enable=true").await;
+        let server = &ensemble.servers[0];
+        let give_to_self = |path: &'static str| {
+            move |out: &mut Vec<u8>| {
+                out.put_string(path);
+                [1, 31].into_iter().for_each(|number| out.put_i32(number));
+                ["auth", ""].into_iter().for_each(|text| out.put_string(text));
+                out.put_i32(-1);
+            }
+        };
+        let mut owner = Client::connect(server.port).await;
+        owner.log_in("owner:secret").await;
+        owner.create("/vault", "secret", PERSISTENT).await.expect("it is new");
+        owner.create("/vault/hidden-", "", EPHEMERAL_SEQUENTIAL).await.expect("it is new");
+        owner.ask(op::SET_ACL, give_to_self("/vault")).await.expect("everybody may");
+        let mut guest = Client::connect(server.port).await;
+        guest.log_in("guest:secret").await;
+        guest.ask(op::SET_ACL, give_to_self("/")).await.expect("everybody may");
+        assert_eq!(guest.get("/vault").await.err(), Some(Code::NoAuth as i32));
+        assert_eq!(guest.create("/vault/a", "", PERSISTENT).await, Err(Code::NoAuth as i32));
+        let multi = guest.ask(op::MULTI, |out| {
+            out.put_part(op::DELETE, -1);
+            out.put_string("/vault/hidden-0000000000");
+            out.put_i32(-1);
+            out.put_end_of_parts();
+        });
+        multi.await.expect("only its part fails");
+        for path in ["/commands/snapshot", "/api/node?path=/vault", "/api/sessions"] {
+            let mut http = Http::connect(&server.admin_url).await;
+            let login = [("authorization", "digest guest:secret")];
+            let response = http.ask("GET", path, &login, "").await;
+            let body = String::from_utf8_lossy(&response.body);
+            assert_eq!(response.status == 403, path.ends_with("snapshot"), "{path}: {body}");
+            assert!(!body.contains("secret") && !body.contains("hidden"), "{path}: {body}");
+        }
+
+        let read_log = || fs::read_to_string(server.data.join("audit.log")).ok();
+        let log = until(async || read_log().filter(|log| log.lines().count() >= 10)).await;
+        let describe = |line: &str| {
+            let line: serde_json::Value = serde_json::from_str(line).expect("it is JSON");
+            let fields = ["user", "action", "path", "method", "result"];
+            fields.iter().filter_map(|name| line[name].as_str()).collect::<Vec<_>>().join(" ")
+        };
+        let expected = [
+            "start",
+            "owner create /vault ok",
+            "owner create /vault/hidden-0000000000 ok",
+            "owner set_acl /vault ok",
+            "guest set_acl / ok",
+            "guest read /vault refused",
+            "guest create /vault/a refused",
+            "guest delete /vault/hidden-0000000000 refused",
+            "guest call GET /commands/snapshot refused",
+            "guest read /vault refused",
+        ];
+        assert_eq!(log.lines().map(describe).collect::<Vec<_>>(), expected);
+        assert!(!log.contains("secret"), "{log}");
+    });
+}
+
+#[test]
+fn probes_are_answered_while_clients_have_all_sessions() {
+    run(LIMIT, async {
+        let ensemble = Ensemble::start(1, "maxCnxns=3").await;
+        let port = ensemble.servers[0].port;
+        let _sessions =
+            [Client::connect(port).await, Client::connect(port).await, Client::connect(port).await];
+        let stream = TcpStream::connect(("127.0.0.1", port)).await.expect("it listens");
+        assert!(Client::greet(stream, &Session::default()).await.is_err());
+        assert_eq!(word(port, "ruok").await, "imok");
     });
 }
 

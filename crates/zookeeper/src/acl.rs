@@ -8,14 +8,20 @@
 //! carries a [`Caller`]: the connection's identities, and those settings of its member which decide
 //! the result. For example, if only server 1 has `skipACL=yes`, then all members skip the ACL for a
 //! write that came through server 1. Members with different files thus still reach the same state.
+//!
+//! An ACL and a list of identities can both be long, and a multi can ask about the same ACL
+//! thousands of times. So a caller goes through each ACL only once, and remembers the result.
 
-use std::collections::BTreeSet;
+use std::cell::{OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
+use ring::digest::{SHA256, digest};
 
-use crate::wire::{AclEntry, Code, Malformed, Put, Reader};
+use crate::wire::{AclEntry, Code, Malformed, Put, Reader, acl_bytes, put_acl};
 
 // The permission bits of an ACL entry, as in ZooKeeper's `ZooDefs.Perms`.
 pub(crate) const READ: i32 = 1;
@@ -33,12 +39,73 @@ pub(crate) const SUPER: &str = "super";
 /// log. There is room for hundreds of users.
 const IDENTITIES_BYTES_MAX: usize = 32 << 10;
 
-/// Limits the size of a stored ACL. Each entry with the scheme `auth` expands to one entry per user
-/// of the connection, so a small request could otherwise produce a huge ACL.
+/// Limits the encoded size of a stored ACL, and of all that one request's entries with the scheme
+/// `auth` expand to.
 const ACL_BYTES_MAX: usize = 2 << 20;
 
-/// An ACL, which the nodes that have it share. The `Vec` keeps the pointer in each node thin.
-pub(crate) type Acl = Arc<Vec<AclEntry>>;
+/// Limits what a request's entries with the scheme `auth` expand to, as a multiple of the request
+/// and its identities. Each becomes one entry per user of the connection, so a small request could
+/// otherwise produce huge ACLs. With up to eight distinct such entries, any number of users fits.
+const EXPANSION_FACTOR_MAX: usize = 8;
+
+/// The memory of an ACL without its entries, including its place in the tree's table.
+const ACL_BYTES: usize = 256;
+
+/// The memory of an entry beyond its encoded size.
+const ENTRY_BYTES: usize = 80;
+
+/// An ACL, which the nodes that have it share. A clone is another reference.
+#[derive(Clone, Debug)]
+pub(crate) struct Acl(Arc<SharedAcl>);
+
+/// The SHA-256 hash of an ACL's entries, by which long ACLs compare as fast as short ones.
+pub(crate) type AclId = [u8; 32];
+
+#[derive(Debug)]
+struct SharedAcl {
+    id: AclId,
+    entries: Box<[AclEntry]>,
+    /// The permissions that everybody has.
+    public: i32,
+    encoded_bytes: usize,
+}
+
+impl Acl {
+    pub(crate) fn new(entries: Vec<AclEntry>) -> Acl {
+        let mut encoded = Vec::with_capacity(acl_bytes(&entries));
+        put_acl(&mut encoded, &entries);
+        let id = digest(&SHA256, &encoded).as_ref().try_into().expect("the hash has 32 bytes");
+        let public = permissions_of(entries.iter().filter(|entry| is_anyone(entry)));
+        let encoded_bytes = encoded.len();
+        Acl(Arc::new(SharedAcl { id, entries: entries.into(), public, encoded_bytes }))
+    }
+
+    pub(crate) fn id(&self) -> &AclId {
+        &self.0.id
+    }
+
+    /// Whether everybody has one of the `permissions`.
+    pub(crate) fn is_public(&self, permissions: i32) -> bool {
+        self.0.public & permissions != 0
+    }
+
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        self.0.encoded_bytes
+    }
+
+    /// Estimates the memory that the ACL takes, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        ACL_BYTES + self.len() * ENTRY_BYTES + self.encoded_bytes()
+    }
+}
+
+impl Deref for Acl {
+    type Target = [AclEntry];
+
+    fn deref(&self) -> &[AclEntry] {
+        &self.0.entries
+    }
+}
 
 /// Returns the ACL that gives `permissions` to everybody.
 pub(crate) fn for_anyone(permissions: i32) -> Vec<AclEntry> {
@@ -69,12 +136,16 @@ pub(crate) struct Rules {
 pub(crate) struct Identities(Bytes);
 
 /// The identities and settings with which a request runs.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) struct Caller<'a> {
     pub(crate) rules: Rules,
     /// The scheme and the ID of each identity, as encoded strings. Most ACLs admit everybody, so
     /// the strings are decoded only when a check needs them.
     identities: &'a [u8],
+    /// The decoded identities, once a check has needed them.
+    decoded: OnceCell<BTreeSet<(&'a str, &'a str)>>,
+    /// The permissions that each ACL which was checked gives to these identities.
+    granted: RefCell<BTreeMap<AclId, i32>>,
 }
 
 impl Identities {
@@ -102,28 +173,49 @@ impl Identities {
     }
 
     pub(crate) fn caller(&self, rules: Rules) -> Caller<'_> {
-        Caller { rules, identities: &self.0 }
+        Caller::new(rules, &self.0)
+    }
+
+    /// The encoded size, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.len()
     }
 }
 
 impl<'a> Caller<'a> {
-    /// Fails unless the ACL grants one of the `permissions`.
-    pub(crate) fn check(&self, acl: &[AclEntry], permissions: i32) -> Result<(), Code> {
-        let mut granting = acl.iter().filter(|entry| entry.permissions & permissions != 0);
-        let is_allowed = self.rules.skips_acls
-            || granting.any(|entry| is_anyone(entry) || self.is_named_by(entry))
-            || self.has(SUPER);
-        if is_allowed { Ok(()) } else { Err(Code::NoAuth) }
+    fn new(rules: Rules, identities: &'a [u8]) -> Caller<'a> {
+        Caller { rules, identities, decoded: OnceCell::new(), granted: RefCell::default() }
     }
 
-    /// Whether the entry is for one of this caller's own identities.
-    pub(crate) fn is_named_by(&self, entry: &AclEntry) -> bool {
-        self.identities().any(|(scheme, id)| match scheme {
-            _ if scheme != entry.scheme => false,
-            "ip" => network(&entry.id).zip(id.parse().ok()).is_some_and(contains),
-            "sasl" => self.rules.has_sasl && (id == entry.id || id == "super"),
-            _ => id == entry.id,
-        })
+    /// Fails unless the ACL grants one of the `permissions`.
+    pub(crate) fn check(&self, acl: &Acl, permissions: i32) -> Result<(), Code> {
+        if self.rules.skips_acls || acl.is_public(permissions) {
+            return Ok(());
+        }
+        let mut granted = self.granted.borrow_mut();
+        let own = *granted.entry(*acl.id()).or_insert_with(|| self.own_permissions(acl));
+        if own & permissions != 0 { Ok(()) } else { Err(Code::NoAuth) }
+    }
+
+    /// Returns the permissions that the ACL gives to this caller's own identities.
+    fn own_permissions(&self, acl: &Acl) -> i32 {
+        let own = self.decoded.get_or_init(|| self.identities().collect());
+        let first_of = |scheme: &'a str| {
+            own.range((scheme, "")..).next().filter(|found| found.0 == scheme).map(|found| found.1)
+        };
+        if first_of(SUPER).is_some() {
+            return ALL;
+        }
+        let address = first_of("ip").and_then(|id| id.parse().ok());
+        let is_own = |entry: &&AclEntry| {
+            let has = |id: &str| own.contains(&(&*entry.scheme, id));
+            match &*entry.scheme {
+                "ip" => network(&entry.id).zip(address).is_some_and(contains),
+                "sasl" => self.rules.has_sasl && (has(&entry.id) || has("super")),
+                _ => has(&entry.id),
+            }
+        };
+        permissions_of(acl.iter().filter(is_own))
     }
 
     /// Whether the caller has any identity of this scheme.
@@ -136,6 +228,27 @@ impl<'a> Caller<'a> {
         let mut reader = Reader(self.identities);
         let mut next = move || std::str::from_utf8(reader.buffer().ok()??).ok();
         std::iter::from_fn(move || next().zip(next()))
+    }
+
+    /// Fails if the entries with the scheme `auth` in the `requested` ACLs would expand out of
+    /// proportion to their request of `request_bytes`. Equal ACLs are stored once, so they count
+    /// once. A member checks this before it proposes a write.
+    pub(crate) fn check_expansion<'r>(
+        &self,
+        requested: impl Iterator<Item = &'r [AclEntry]>,
+        request_bytes: usize,
+    ) -> Result<(), Code> {
+        let count = |acl: &[AclEntry]| acl.iter().filter(|entry| entry.scheme == "auth").count();
+        let distinct: BTreeSet<_> = requested.filter(|acl| count(acl) > 0).collect();
+        let users = || self.identities().filter(|(scheme, _)| self.is_for_users(scheme));
+        let bytes = match distinct.into_iter().map(count).sum::<usize>() {
+            0 => 0,
+            entries => {
+                entries * users().map(|(scheme, id)| 8 + scheme.len() + id.len()).sum::<usize>()
+            }
+        };
+        let bytes_max = EXPANSION_FACTOR_MAX * (request_bytes + self.identities.len());
+        if bytes <= bytes_max.min(ACL_BYTES_MAX) { Ok(()) } else { Err(Code::InvalidAcl) }
     }
 
     /// Returns the ACL to store when a client asks for `requested`. Repeated entries are dropped,
@@ -161,10 +274,7 @@ impl<'a> Caller<'a> {
             } else if self.is_valid(entry) {
                 acl.push(entry.clone());
             }
-            bytes += acl[before..]
-                .iter()
-                .map(|entry| 12 + entry.scheme.len() + entry.id.len())
-                .sum::<usize>();
+            bytes += acl_bytes(&acl[before..]);
             if acl.len() == before || bytes > ACL_BYTES_MAX {
                 return Err(Code::InvalidAcl);
             }
@@ -207,7 +317,7 @@ impl<'a> Caller<'a> {
         for (place, flag) in rules.flags().into_iter().rev().enumerate() {
             *flag = bits >> place & 1 == 1;
         }
-        Ok(Caller { rules, identities: reader.buffer()?.unwrap_or_default() })
+        Ok(Caller::new(rules, reader.buffer()?.unwrap_or_default()))
     }
 }
 
@@ -225,6 +335,10 @@ impl Rules {
             &mut self.allows_one_voter,
         ]
     }
+}
+
+fn permissions_of<'e>(entries: impl Iterator<Item = &'e AclEntry>) -> i32 {
+    entries.fold(0, |permissions, entry| permissions | entry.permissions)
 }
 
 fn is_anyone(entry: &AclEntry) -> bool {
@@ -274,7 +388,8 @@ mod tests {
     #[test]
     fn an_address_matches_the_networks_that_contain_it() {
         let may_read = |address, network| {
-            from(address).caller(Rules::default()).check(&[entry("ip", network)], READ).is_ok()
+            let acl = Acl::new(vec![entry("ip", network)]);
+            from(address).caller(Rules::default()).check(&acl, READ).is_ok()
         };
         assert!(may_read("10.1.2.3", "10.1.2.3") && may_read("::ffff:10.1.2.3", "10.0.0.0/15"));
         assert!(may_read("10.1.2.3", "9.9.9.9/0") && may_read("fd00::1", "::/0"));

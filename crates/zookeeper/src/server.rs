@@ -17,7 +17,8 @@ use bytes::Bytes;
 use jangada::net::{ConnectionClass, Peer, PeerListener};
 use jangada::raw::{self, Inbox, InitialClusterState, Opened, PeerTransport, QueueFull};
 use jangada::{Index, NodeError, StartError, StopReason};
-use jangada_listen::{Limiter, Limits, Security, Server, ShutdownSignal};
+use jangada_listen::{ConnectionSlot, Limiter, Limits, Security, Server, ShutdownSignal};
+use jangada_ops::audit::AuditLog;
 use jangada_ops::{
     LeaderCallRouter, LocalMember, LocalMemberOptions, Metrics, Monitored, Spawn, Startup,
     TokioRuntime, cluster_tasks,
@@ -29,7 +30,7 @@ use tokio::task::{LocalSet, spawn_local};
 
 use crate::config::{Address, Config, Tls};
 use crate::ensemble;
-use crate::front::{Protocol, ZooKeeperFront};
+use crate::front::{CONNECTION_BYTES, Protocol, ZooKeeperFront};
 use crate::import::{Files, Position};
 use crate::machine::Machine;
 use crate::member::census::{Answer, Census, Listener, ServerState, Source};
@@ -62,13 +63,25 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     jangada_listen::raise_open_files_limit();
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let folder = Folder::open(&config.data_dir, &config.log_dir)?;
-    let mut limits = Limits::default();
-    limits.connections = config.connections_max.unwrap_or(limits.connections);
+    let name = format!("server.{}", config.id);
+    let audit_log = config.audit.clone().map(|settings| AuditLog::open(settings, &name));
+    let audit_log = audit_log.transpose().map_err(RunError::AuditLog)?;
+    let mut limits = Limits::for_connections_of(CONNECTION_BYTES, jangada_listen::memory_limit());
+    if let Some(sessions) = config.connections_max {
+        limits.connections = sessions.saturating_add(ConnectionSlot::SPARE);
+    }
     let clients = jangada_listen::client_runtime(limits.threads)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut signals = runtime.block_on(async { Signals::open() })?;
     let ended = loop {
-        let run = run_once(config.clone(), &folder, clients.handle(), &limits, &mut signals);
+        let run = run_once(
+            config.clone(),
+            audit_log.clone(),
+            &folder,
+            clients.handle(),
+            &limits,
+            &mut signals,
+        );
         // Dropping the `LocalSet` drops the run's tasks, which closes their ports.
         match LocalSet::new().block_on(&runtime, run) {
             Ok(Next::Restart) => config.force_new_cluster = false,
@@ -78,6 +91,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     // Exit without waiting for blocking work, such as a DNS lookup.
     clients.shutdown_background();
     runtime.shutdown_background();
+    audit_log.inspect(AuditLog::close);
     ended.inspect(|()| tracing::info!("stopped"))
 }
 
@@ -85,6 +99,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
 /// then runs the member until it stops.
 async fn run_once(
     mut config: Config,
+    audit_log: Option<AuditLog>,
     folder: &Folder,
     clients: &tokio::runtime::Handle,
     limits: &Limits,
@@ -96,6 +111,7 @@ async fn run_once(
         service: Shared::new(config.service.clone(), random()?),
         census: Census::new(config.peer_tls.as_ref())?,
         metrics: Arc::new(Metrics::default()),
+        audit_log,
         member: OnceLock::new(),
         node_metrics: OnceLock::new(),
         config,

@@ -97,6 +97,7 @@ fn check_frames(data: &[u8]) {
             entropy: [[1; 16]; 2],
             waker,
             time_ms: 0,
+            share: jangada_listen::Share::UNLIMITED,
         });
         let mut input = Reader(data);
         let mut frames: Vec<_> =

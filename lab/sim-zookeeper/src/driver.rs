@@ -13,6 +13,7 @@ use jangada::entry::{EntryBuilder, EntryType, HEADER_BYTES, ProposalId};
 use jangada::net::LeaderCallRejection;
 use jangada::raw::LeaderCall;
 use jangada::{NodeId, RoleKind, Term};
+use jangada_listen::Share;
 use jangada_sim::clients::pending_requests::{PendingRequests, Response};
 use jangada_sim::invariants::Violation;
 use jangada_sim::run::scenario::Counts;
@@ -283,7 +284,14 @@ impl Driver {
                 let entropy = [u128::from(world.choices().bits()).to_le_bytes(); 2];
                 let address = ([127, 0, 0, 1], 1).into();
                 let waker = Arc::clone(&is_woken).into();
-                let new = service::Client { address, subject: None, entropy, waker, time_ms: 0 };
+                let new = service::Client {
+                    address,
+                    subject: None,
+                    entropy,
+                    waker,
+                    time_ms: 0,
+                    share: Share::UNLIMITED,
+                };
                 let id = self.hosts[&host].service.with(|service| service.connect(new));
                 *link = Some(Link {
                     host,

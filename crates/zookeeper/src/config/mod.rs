@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use jangada_ops::audit::{AuditSettings, Output, Prefixes, WhenFull};
 use jangada_ops::backup::{BackupSettings, Location, Retention};
 use properties::{Properties, invalid};
 pub(crate) use security::Tls;
@@ -28,6 +29,12 @@ const FRAME_BYTES_DEFAULT: usize = 0xf_ffff;
 /// The highest effective `jute.maxbuffer`. A request of this size still fits into one log entry,
 /// together with the rest of its command.
 const FRAME_BYTES_MAX: usize = 32 << 20;
+
+/// The size at which the audit log is rotated, as is the default of the other server.
+const AUDIT_BYTES_MAX: u64 = 100 << 20;
+
+/// How many rotated files of the audit log are kept.
+const AUDIT_FILES_MAX: u32 = 10;
 
 /// The prefixes of settings that are ignored without a warning, because most files have some of
 /// them. They tune mechanisms that Jangada does not have, or are meant for clients.
@@ -142,6 +149,7 @@ pub struct Config {
     pub(crate) unused_container_ms: i64,
     pub(crate) verification: Verification,
     pub(crate) election_timeout: Duration,
+    pub(crate) audit: Option<AuditSettings>,
     pub(crate) backup: Option<BackupSettings>,
     pub(crate) backup_key_file: Option<PathBuf>,
 }
@@ -206,6 +214,8 @@ impl Config {
         let mut service = Settings { server: id, ..service(properties, tick_ms, &mut warnings)? };
         service.rules.has_x509 |= client_tls.is_some();
         service.rules.allows_one_voter = allows_one_voter;
+        let audit = audit(properties, &data_dir)?;
+        service.is_audited = audit.is_some();
         let is_open_to_all =
             client_address.is_some() && service.authentication.required_schemes.is_empty();
         let browsing = if is_open_to_all { Browsing::ThisMachine } else { Browsing::Nobody };
@@ -255,6 +265,7 @@ impl Config {
                 false => Verification::None,
             },
             election_timeout: milliseconds(properties, "jangada.electionTimeout", 1000)?,
+            audit,
             backup: backup(properties)?,
             backup_key_file: properties.text("jangada.backup.keyFile").map(PathBuf::from),
         };
@@ -271,7 +282,6 @@ fn refuse_missing_features(properties: &mut Properties) -> Result<(), ConfigErro
         ("weight.", MAJORITY),
         ("oraclePath", MAJORITY),
         ("com.sun.management.jmxremote.port", ("JMX", "remove it, and read mntr or /metrics")),
-        ("audit.enable", ("ZooKeeper's audit log", "remove it")),
         ("quorum.auth.enableSasl", ("SASL or Kerberos between servers", "use sslQuorum instead")),
     ] {
         if let Some((name, _)) =
@@ -283,6 +293,27 @@ fn refuse_missing_features(properties: &mut Properties) -> Result<(), ConfigErro
     // The other `quorum.auth.*` settings matter only with `enableSasl`, so they are dropped.
     properties.all("quorum.auth.");
     Ok(())
+}
+
+/// Reads the settings of the audit log; `None` if there is to be none.
+fn audit(
+    properties: &mut Properties,
+    data_dir: &Path,
+) -> Result<Option<AuditSettings>, ConfigError> {
+    let file = properties.text("jangada.audit.file");
+    let output = match (properties.switch("audit.enable", false)?, file) {
+        (false, None) => return Ok(None),
+        (false, Some(_)) => {
+            return Err(invalid("jangada.audit.file", "also set audit.enable=true"));
+        }
+        (true, Some(file)) if file == "stdout" => Output::Stdout,
+        (true, file) => Output::File {
+            path: file.map_or_else(|| data_dir.join("audit.log"), PathBuf::from),
+            bytes_max: AUDIT_BYTES_MAX,
+            rotated_max: AUDIT_FILES_MAX,
+        },
+    };
+    Ok(Some(AuditSettings { output, prefixes: Prefixes::default(), when_full: WhenFull::Drop }))
 }
 
 /// Reads the lines `server.N` from `zoo.cfg`, and from its `dynamicConfigFile` if it names one.

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io::{self, Write};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use jangada_listen::{Connection, Resource, Share};
+use jangada_ops::audit::Text;
 use jangada_ops::{Cluster, prometheus};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -23,6 +24,8 @@ use super::{Protocol, ZooKeeperFront, page};
 use crate::acl::{self, Identities};
 use crate::config::{Admin, Browsing};
 use crate::member::{Context, server_of};
+use crate::service::audit::{Action, Audited, Ending};
+use crate::wire::Code;
 
 /// How long a client may take to begin its next request, and to send its headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,13 +43,12 @@ type Response = http::Response<UnsyncBoxBody<Bytes, io::Error>>;
 
 pub(super) async fn serve(front: ZooKeeperFront, connection: Connection) -> io::Result<()> {
     let Connection { stream, client, slot, stopping } = connection;
-    let address =
-        client.remote.map_or(Ipv4Addr::LOCALHOST.into(), |remote| remote.ip().to_canonical());
+    let remote = client.remote.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
     let front = &front;
     let share = slot.share();
     let respond =
         hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
-            Ok::<_, Infallible>(route(front, &request.map(drop), address, share).await)
+            Ok::<_, Infallible>(route(front, &request.map(drop), remote, share).await)
         });
     let mut builder = hyper::server::conn::http1::Builder::new();
     builder
@@ -61,14 +63,15 @@ pub(super) async fn serve(front: ZooKeeperFront, connection: Connection) -> io::
     }
 }
 
-/// Answers one HTTP request from the client at `address`, according to its path.
+/// Answers one HTTP request from the client at `remote`, according to its path.
 async fn route(
     front: &ZooKeeperFront,
     request: &Request<()>,
-    address: IpAddr,
+    remote: SocketAddr,
     share: &Share,
 ) -> Response {
     let context = &*front.context;
+    let address = remote.ip().to_canonical();
     let path = request.uri().path();
     if request.method() != Method::GET {
         return error(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported");
@@ -85,6 +88,9 @@ async fn route(
         return error(StatusCode::NOT_FOUND, "this port serves only /metrics");
     };
     let Some(identities) = identities(context, request, address) else {
+        let identities = Identities::default();
+        let ending = Ending::Failed(Code::AuthFailed as i32);
+        context.audit(remote, &[Audited { identities, action: Action::Login, ending }]);
         return error(
             StatusCode::UNAUTHORIZED,
             "write the header Authorization as 'digest USER:PASSWORD'",
@@ -92,8 +98,15 @@ async fn route(
     };
     let may_browse = may_browse(context, admin, request, address, &identities);
     let command = path.strip_prefix(&*admin.commands).and_then(|rest| rest.strip_prefix('/'));
-    match (path, command) {
-        (_, Some("snapshot" | "snap")) => snapshot(context, admin, &identities, share).await,
+    let audit = |action, ending| {
+        context.audit(remote, &[Audited { identities: identities.clone(), action, ending }]);
+    };
+    let denied = Ending::Failed(Code::NoAuth as i32);
+    let response = match (path, command) {
+        (_, Some("snapshot" | "snap")) => {
+            let begin = |zxid| audit(Action::Snapshot, Ending::Done(zxid));
+            snapshot(context, admin, &identities, share, begin).await
+        }
         (_, Some(name)) => run_command(context, name),
         ("/", _) => respond(StatusCode::OK, "text/html; charset=utf-8", page::HTML),
         ("/page.js", _) => respond(StatusCode::OK, "text/javascript; charset=utf-8", page::SCRIPT),
@@ -103,13 +116,21 @@ async fn route(
             StatusCode::FORBIDDEN,
             "this server does not show nodes and sessions to you; see the setting jangada.browse",
         ),
-        ("/api/sessions", _) => respond(StatusCode::OK, JSON, page::sessions(context).to_string()),
+        ("/api/sessions", _) => {
+            respond(StatusCode::OK, JSON, page::sessions(context, &identities).to_string())
+        }
         ("/api/node", _) => {
-            let node = page::node(context, request.uri().query().unwrap_or_default(), &identities);
+            let query = request.uri().query().unwrap_or_default();
+            let deny = |path: &str| audit(Action::Read { path: Text::of(path.as_bytes()) }, denied);
+            let node = page::node(context, query, &identities, deny);
             respond(StatusCode::OK, JSON, node.to_string())
         }
         _ => error(StatusCode::NOT_FOUND, "there is nothing here; the page is at /"),
+    };
+    if response.status() == StatusCode::FORBIDDEN {
+        audit(Action::Call { method: Text::of(format!("GET {path}").as_bytes()) }, denied);
     }
+    response
 }
 
 /// Answers a command of ZooKeeper's admin server, such as `ruok` or `monitor`, with JSON in
@@ -176,25 +197,17 @@ fn run_command(context: &Context, name: &str) -> Response {
 }
 
 /// Streams the whole tree in ZooKeeper's format. The download bypasses the ACLs of the nodes, so
-/// the caller must be the super user, or an identity to which the root's ACL gives all permissions
-/// by name. An entry for `world:anyone` is not enough.
+/// the caller must be the super user. The root's ACL is no proof, because by default everybody may
+/// change it. `begin` is told the zxid before the first byte is sent.
 async fn snapshot(
     context: &Context,
     admin: &Admin,
     identities: &Identities,
     share: &Share,
+    begin: impl FnOnce(i64),
 ) -> Response {
-    let caller = identities.caller(context.config.service.rules);
-    let is_owner = context.service.with(|service| {
-        service
-            .state()
-            .tree()
-            .root()
-            .acl
-            .iter()
-            .any(|entry| entry.permissions == acl::ALL && caller.is_named_by(entry))
-    });
-    if !admin.has_snapshots || !(is_owner || caller.has(acl::SUPER)) {
+    let is_super = identities.caller(context.config.service.rules).has(acl::SUPER);
+    if !admin.has_snapshots || !is_super {
         let advice = "a snapshot needs admin.snapshot.enabled, and the header \
                       'Authorization: digest super:PASSWORD' \
                       for DigestAuthenticationProvider.superDigest";
@@ -211,6 +224,7 @@ async fn snapshot(
     }
     let image = context.service.with(|service| service.state().image());
     let zxid = image.digest.zxid;
+    begin(zxid);
     let (sender, mut receiver) = mpsc::channel(2);
     let mut out = Download { sender, runtime: tokio::runtime::Handle::current() };
     tokio::task::spawn_blocking(move || {

@@ -10,9 +10,12 @@ use std::task::Wake;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use jangada::ProposeError;
 use jangada::raw::Proposed;
-use jangada_listen::{Connection, Grant, MESSAGE_TIMEOUT, Resource, SMALL_BYTES, Share};
+use jangada_listen::{
+    Connection, Grant, MESSAGE_TIMEOUT, Resource, ResponseMemory, SMALL_BYTES, Share,
+};
 use jangada_ops::timestamp::unix_ms;
 use jangada_ops::{Runtime, TokioRuntime};
 use jangada_tls::{Certificate, Stream};
@@ -38,6 +41,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// traffic, so that an idle connection holds little memory.
 const READ_BYTES: (usize, usize) = (2 << 10, 64 << 10);
 
+/// The memory that is planned for a connection outside the limiter's totals, in bytes. An idle one
+/// takes a third of this.
+pub(crate) const CONNECTION_BYTES: usize = 32 << 10;
+
 /// The future that carries out a step's [`Wait`].
 type Waiting<'a> = Pin<Box<dyn Future<Output = Waited> + Send + 'a>>;
 
@@ -53,7 +60,8 @@ pub(super) async fn serve(context: &Context, connection: Connection) -> io::Resu
     let Connection { mut stream, client, slot, stopping } = connection;
     let address = client.remote.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
     let wakeup = Arc::new(Wakeup::default());
-    let Some(registration) = Registration::new(context, address, &stream, &wakeup)? else {
+    let share = slot.share();
+    let Some(registration) = Registration::new(context, address, &stream, &wakeup, share)? else {
         return Ok(());
     };
     let handshake_due = Instant::now() + HANDSHAKE_TIMEOUT;
@@ -65,20 +73,25 @@ pub(super) async fn serve(context: &Context, connection: Connection) -> io::Resu
         return timeout(HANDSHAKE_TIMEOUT, Box::pin(words::serve(context, first, &mut stream)))
             .await?;
     }
-    let share = slot.share();
+    if !slot.may_stay() {
+        return Ok(());
+    }
     let driver = Driver {
         context,
         id: registration.id,
+        address,
         share,
         input: BytesMut::from(&first[..]),
         read_bytes: READ_BYTES.0,
+        has_large_buffer: false,
         frame_due: Some(handshake_due),
         receipts: VecDeque::new(),
         waiting: None,
+        memory_wait: None,
         running: BTreeSet::new(),
         upload: share.nothing_of(Resource::Requests),
         requests: share.nothing_of(Resource::Writes),
-        watches: share.nothing_of(Resource::Streams),
+        lasting: share.nothing_of(Resource::Streams),
     };
     let (reader, writer) = tokio::io::split(stream);
     driver.run(reader, writer, &wakeup.0, stopping.wait()).await
@@ -99,6 +112,7 @@ impl Wake for Wakeup {
 struct Registration<'a> {
     context: &'a Context,
     id: ConnectionId,
+    address: SocketAddr,
 }
 
 impl<'a> Registration<'a> {
@@ -109,6 +123,7 @@ impl<'a> Registration<'a> {
         address: SocketAddr,
         stream: &Stream<TcpStream>,
         wakeup: &Arc<Wakeup>,
+        share: &Share,
     ) -> io::Result<Option<Registration<'a>>> {
         let mut entropy = [[0; 16]; 2];
         TokioRuntime.draw_secret(entropy.as_flattened_mut())?;
@@ -122,6 +137,7 @@ impl<'a> Registration<'a> {
             entropy,
             waker: Arc::clone(wakeup).into(),
             time_ms: unix_ms(),
+            share: share.clone(),
         };
         let id = context.service.with(|service| {
             let own = service
@@ -134,13 +150,19 @@ impl<'a> Registration<'a> {
         if id.is_none() {
             tracing::debug!(%address, "refused a connection: maxClientCnxns is reached");
         }
-        Ok(id.map(|id| Registration { context, id }))
+        Ok(id.map(|id| Registration { context, id, address }))
     }
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.context.service.with(|service| service.disconnect(self.id));
+        let audited = self.context.service.with(|service| {
+            service.close(self.id);
+            let audited = service.take_audited(self.id);
+            service.disconnect(self.id);
+            audited
+        });
+        self.context.audit(self.address, &audited);
     }
 }
 
@@ -148,25 +170,30 @@ impl Drop for Registration<'_> {
 struct Driver<'a> {
     context: &'a Context,
     id: ConnectionId,
+    address: SocketAddr,
     /// The connection's account with the limiter.
     share: &'a Share,
     /// The bytes that have been read, but not yet passed on as whole frames.
     input: BytesMut,
     /// How many bytes to make room for before the next read.
     read_bytes: usize,
+    /// Whether `input` may be part of a buffer for more than the least read.
+    has_large_buffer: bool,
     /// The deadline for the frame that is being read, if it is the first frame or a large one.
     frame_due: Option<Instant>,
     /// The proposals whose results the service wants to know.
     receipts: VecDeque<(Receipt, Proposed<Machine>)>,
     waiting: Option<Waiting<'a>>,
+    /// The wait for the memory of the next reply.
+    memory_wait: Option<BoxFuture<'static, ResponseMemory>>,
     /// The servers that the last reconfig has found running.
     running: BTreeSet<ServerId>,
     /// The memory that the limiter has granted for a large frame that is being read.
     upload: Grant,
     /// The memory that the limiter has granted for the unanswered requests.
     requests: Grant,
-    /// The memory that the limiter has granted for the watches.
-    watches: Grant,
+    /// The memory that the limiter has granted for the watches and the identities.
+    lasting: Grant,
 }
 
 impl<'a> Driver<'a> {
@@ -189,13 +216,13 @@ impl<'a> Driver<'a> {
         loop {
             let frames = self.take_frames()?;
             let now = TokioRuntime.now();
-            let mut step = self
-                .context
-                .service
-                .with(|service| service.step(self.id, frames, !is_sending, now));
+            let (mut step, audited) = self.context.service.with(|service| {
+                (service.step(self.id, frames, !is_sending, now), service.take_audited(self.id))
+            });
+            self.context.audit(self.address, &audited);
             self.carry_out(&mut step);
             if !step.output.is_empty() {
-                output = self.share.count_response(std::mem::take(&mut step.output).into());
+                output = std::mem::take(&mut step.output);
                 is_sending = true;
             }
             if step.is_closed || is_stopping {
@@ -205,7 +232,6 @@ impl<'a> Driver<'a> {
                 send_due.get_or_insert_with(|| Instant::now() + HANDSHAKE_TIMEOUT);
             }
             let may_read = self.reserve(&step).await? && send_due.is_none();
-            let sent_bytes = output.len();
             let due = send_due.or(self.frame_due);
             let has_receipts = !self.receipts.is_empty();
             tokio::select! {
@@ -213,9 +239,6 @@ impl<'a> Driver<'a> {
                 sent = send(&mut writer, &mut output), if is_sending => {
                     output = sent.map(|()| Bytes::new())?;
                     is_sending = false;
-                    // The next response may be just as large, so wait here if memory for responses
-                    // is short.
-                    drop(self.share.room_for_response(sent_bytes).await);
                 }
                 () = wakeup.notified() => {}
                 result = async { (&mut self.receipts[0].1).await }, if has_receipts => {
@@ -226,6 +249,10 @@ impl<'a> Driver<'a> {
                     self.running = waited.running;
                     let has_succeeded = waited.has_succeeded;
                     self.context.service.with(|service| service.waited(self.id, has_succeeded));
+                }
+                Some(memory) = async { Some(self.memory_wait.as_mut()?.await) } => {
+                    self.memory_wait = None;
+                    self.context.service.with(|service| service.granted(self.id, memory));
                 }
                 read = receive(&mut reader, &mut self.input, self.read_bytes), if may_read => {
                     match read? {
@@ -265,6 +292,11 @@ impl<'a> Driver<'a> {
                 self.upload.resize(0);
             }
         }
+        // After a burst, a client that has become quiet does not keep the burst's buffer.
+        if self.input.is_empty() && self.read_bytes == READ_BYTES.0 && self.has_large_buffer {
+            (self.input, self.has_large_buffer) = (BytesMut::new(), false);
+        }
+        self.has_large_buffer |= self.read_bytes > READ_BYTES.0;
         Ok(frames)
     }
 
@@ -273,7 +305,7 @@ impl<'a> Driver<'a> {
         self.input.first_chunk().map(|length| u32::from_be_bytes(*length) as usize)
     }
 
-    /// Proposes a step's commands, and starts its wait. Only the results of the first and the last
+    /// Proposes a step's commands, and starts its waits. Only the results of the first and the last
     /// proposal are awaited, as [`Step`] asks.
     fn carry_out(&mut self, step: &mut Step) {
         self.receipts.retain(|(receipt, _)| !step.has_answered(*receipt));
@@ -283,6 +315,12 @@ impl<'a> Driver<'a> {
             if place == 0 || place == last {
                 self.receipts.push_back((receipt, proposed));
             }
+        }
+        if step.wanted_bytes == 0 {
+            self.memory_wait = None;
+        } else if self.memory_wait.is_none() {
+            let wait = ResponseMemory::wait_for(self.share.clone(), step.wanted_bytes);
+            self.memory_wait = Some(Box::pin(wait));
         }
         if let Some(wait) = step.wait.take() {
             self.waiting =
@@ -313,19 +351,21 @@ impl<'a> Driver<'a> {
     /// next large frame. Returns whether the connection may read more. Fails if there is no memory
     /// for its watches.
     async fn reserve(&mut self, step: &Step) -> io::Result<bool> {
+        let beyond = |bytes: usize, small_bytes: usize| if bytes > small_bytes { bytes } else { 0 };
         let fit = |grant: &mut Grant, bytes: usize, grow: fn(&mut Grant, usize) -> bool| {
-            let bytes = if bytes > SMALL_BYTES { bytes } else { 0 };
             if bytes < grant.amount() {
                 grant.resize(bytes);
             }
             bytes == grant.amount() || grow(grant, bytes)
         };
-        if !fit(&mut self.watches, step.watch_bytes, Grant::claim) {
+        let lasting_bytes = beyond(step.lasting_bytes, self.share.small_bytes());
+        if !fit(&mut self.lasting, lasting_bytes, Grant::claim) {
             return Err(io::Error::other("the memory for watches is used up"));
         }
         // If there is no memory for more requests, stop reading until some of this connection's
         // requests are answered.
-        if !fit(&mut self.requests, step.request_bytes, Grant::try_grow) || !step.wants_input {
+        let request_bytes = beyond(step.request_bytes, SMALL_BYTES);
+        if !fit(&mut self.requests, request_bytes, Grant::try_grow) || !step.wants_input {
             return Ok(false);
         }
         if let Some(length) =

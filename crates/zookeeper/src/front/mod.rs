@@ -10,6 +10,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use connection::CONNECTION_BYTES;
 use jangada_listen::{Connection, Front, Limiter, ShutdownSignal};
 pub use status::VERSION;
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::status;
 use crate::acl::{self, Identities};
 use crate::member::{Context, server_of};
-use crate::tree::{Lifetime, Node};
+use crate::tree::{self, Lifetime, Node};
 
 pub(super) const HTML: &str = include_str!("page.html");
 pub(super) const SCRIPT: &str = include_str!("page.js");
@@ -62,8 +62,9 @@ pub(super) fn ensemble(context: &Context) -> Value {
 }
 
 /// Returns the first [`ROWS_MAX`] sessions, each with its client's address if the client is
-/// connected to this server.
-pub(super) fn sessions(context: &Context) -> Value {
+/// connected to this server. A session's ephemeral node is named only if the caller may list it.
+pub(super) fn sessions(context: &Context, identities: &Identities) -> Value {
+    let caller = identities.caller(context.config.service.rules);
     context.service.with(|service| {
         let clients: BTreeMap<_, _> = service
             .connections()
@@ -71,6 +72,10 @@ pub(super) fn sessions(context: &Context) -> Value {
             .collect();
         let sessions = service.state().sessions();
         let ephemerals = service.state().tree().ephemerals();
+        let may_list = |path: &&str| {
+            let parent = tree::parent_of(path).and_then(|path| service.state().tree().get(path));
+            parent.is_some_and(|parent| caller.check(&parent.acl, acl::READ).is_ok())
+        };
         let rows = sessions.iter().take(ROWS_MAX).map(|(id, session)| {
             let owned = || ephemerals.get(id).into_iter().flatten().map(|path| path.as_str());
             json!({
@@ -78,7 +83,7 @@ pub(super) fn sessions(context: &Context) -> Value {
                 "timeout_ms": session.timeout_ms,
                 "client": clients.get(id),
                 "ephemerals": ephemerals.get(id).map_or(0, |paths| paths.len()),
-                "paths": owned().take(EPHEMERALS_MAX).collect::<Vec<_>>(),
+                "paths": owned().take(EPHEMERALS_MAX).filter(may_list).collect::<Vec<_>>(),
             })
         });
         json!({"count": sessions.len(), "sessions": rows.collect::<Value>()})
@@ -86,18 +91,25 @@ pub(super) fn sessions(context: &Context) -> Value {
 }
 
 /// Describes the node that the query's parameter `path` names, if the ACL lets the caller read it.
-/// The list of children starts at the name in the parameter `from`.
-pub(super) fn node(context: &Context, query: &str, identities: &Identities) -> Value {
+/// The list of children starts at the name in the parameter `from`. `deny` is told the path of a
+/// node that the caller may not read.
+pub(super) fn node(
+    context: &Context,
+    query: &str,
+    identities: &Identities,
+    deny: impl FnOnce(&str),
+) -> Value {
     let query: BTreeMap<_, _> = url::form_urlencoded::parse(query.as_bytes()).collect();
     let path = query.get("path").map_or("/", |path| path);
     let from = query.get("from").map_or("", |name| name);
     let caller = identities.caller(context.config.service.rules);
-    context.service.with(|service| match service.state().tree().get(path) {
-        None => json!({"error": "There is no such node."}),
-        Some(node) if caller.check(&node.acl, acl::READ).is_err() => {
-            json!({"error": "The ACL of this node does not let you read it."})
-        }
-        Some(node) => describe(node, from),
+    let described = context.service.with(|service| match service.state().tree().get(path) {
+        None => Ok(json!({"error": "There is no such node."})),
+        Some(node) => caller.check(&node.acl, acl::READ).map(|()| describe(node, from)),
+    });
+    described.unwrap_or_else(|_| {
+        deny(path);
+        json!({"error": "The ACL of this node does not let you read it."})
     })
 }
 

@@ -143,5 +143,8 @@ pub(super) fn metrics(context: &Context, limiter: &Limiter) -> String {
     if let Some(member) = context.member.get() {
         context.metrics.expose(&mut exposition, member);
     }
+    if let Some(log) = &context.audit_log {
+        log.expose(&mut exposition);
+    }
     exposition.finish()
 }

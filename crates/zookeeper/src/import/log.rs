@@ -149,16 +149,17 @@ impl Replay {
                 let path = reader.string()?;
                 let data = reader.buffer()?;
                 let version = reader.i32()?;
-                tree.modify(&path, |node| {
-                    node.data = data.map(Box::from);
-                    node.stored = Stored { mzxid: zxid, mtime: time_ms, version, ..node.stored };
+                tree.set_data(&path, data.map(Box::from));
+                tree.set_stored(&path, |stored| {
+                    *stored = Stored { mzxid: zxid, mtime: time_ms, version, ..*stored };
                 });
             }
             op::SET_ACL => {
                 let path = reader.string()?;
                 let acl = tree.share(reader.acl()?);
                 let version = reader.i32()?;
-                tree.modify(&path, |node| (node.acl, node.stored.aversion) = (acl, version));
+                tree.set_acl(&path, acl);
+                tree.set_stored(&path, |stored| stored.aversion = version);
             }
             op::MULTI => {
                 let parts = reader
@@ -205,16 +206,16 @@ impl Replay {
             _ if reader.bool()? => (Lifetime::Ephemeral(header.session), reader.i32()?),
             _ => (Lifetime::Persistent, reader.i32()?),
         };
-        tree.modify(tree::parent_of(&path).ok_or(Malformed)?, |parent| {
-            if created > parent.stored.created {
-                parent.stored.created = created;
-                parent.stored.pzxid = header.zxid;
+        tree.set_stored(tree::parent_of(&path).ok_or(Malformed)?, |parent| {
+            if created > parent.created {
+                parent.created = created;
+                parent.pzxid = header.zxid;
             }
         });
         let stored = Stored::new(header.zxid, header.time_ms, lifetime);
-        if !tree.insert(&path, Arc::new(Node::new(data, Arc::clone(&acl), stored))) {
+        if !tree.insert(&path, Arc::new(Node::new(&path, data, acl.clone(), stored))) {
             // The snapshot has the node, but its table may lack the ACL.
-            tree.modify(&path, |node| node.acl = acl);
+            tree.set_acl(&path, acl);
         }
         Ok(())
     }
@@ -225,7 +226,7 @@ impl Replay {
         let tree = &mut self.loaded.tree;
         tree.remove(path);
         if let Some(parent) = tree::parent_of(path) {
-            tree.modify(parent, |parent| parent.stored.pzxid = parent.stored.pzxid.max(zxid));
+            tree.set_stored(parent, |parent| parent.pzxid = parent.pzxid.max(zxid));
         }
     }
 }

@@ -136,7 +136,7 @@ fn a_tree_that_differs_from_the_digest_is_refused() {
     change(&files.join("snapshot.15"), |bytes| {
         let Loaded { mut tree, sessions, digest } =
             image::read(&mut &bytes[..]).expect("it is whole");
-        tree.modify("/before/two", |node| node.stored.version += 1);
+        tree.set_stored("/before/two", |stored| stored.version += 1);
         bytes.clear();
         let image =
             Image { root: tree.root().clone(), sessions, digest: digest.expect("it has one") };

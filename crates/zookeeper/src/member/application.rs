@@ -57,8 +57,8 @@ impl Application for TreeApplication {
     }
 
     fn check_memory(&self, _now: Duration) -> u64 {
-        let totals = self.service.with(|service| service.state().tree().totals());
-        self.memory_bytes_max.saturating_sub(totals.memory_bytes())
+        let used_bytes = self.service.with(|service| service.state().memory_bytes());
+        self.memory_bytes_max.saturating_sub(used_bytes)
     }
 
     fn is_over_quota(&self) -> bool {

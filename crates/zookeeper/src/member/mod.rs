@@ -25,12 +25,14 @@ pub(crate) mod roster;
 pub(crate) mod tasks;
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 pub(crate) use application::TreeApplication;
 use jangada::raw::{Handle, NodeMetrics};
 use jangada::{NodeError, NodeId};
+use jangada_ops::audit::AuditLog;
 use jangada_ops::backup::BackupError;
 use jangada_ops::{LocalMember, Metrics, Runtime, TokioRuntime};
 use jangada_tls::TlsError;
@@ -40,6 +42,7 @@ use crate::ensemble::ServerId;
 use crate::import::ImportError;
 use crate::machine::Machine;
 use crate::service::Shared;
+use crate::service::audit::Audited;
 
 /// The version of the commands' encoding.
 pub(crate) const COMMAND_VERSION: u16 = 1;
@@ -73,6 +76,9 @@ pub enum RunError {
     /// The backups cannot be used.
     #[error("cannot use the backups: {0}")]
     Backup(#[from] BackupError),
+    /// The audit log cannot be opened.
+    #[error("cannot open the audit log: {0}; create its folder, or correct jangada.audit.file")]
+    AuditLog(io::Error),
     /// A key store cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -90,6 +96,7 @@ pub(crate) struct Context {
     pub(crate) service: Shared,
     pub(crate) census: census::Census,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) audit_log: Option<AuditLog>,
     /// The running member. It is unset while the server is a newcomer.
     pub(crate) member: OnceLock<LocalMember<TreeApplication>>,
     /// The library's metrics, which are set together with `member`.
@@ -104,6 +111,13 @@ impl Context {
     /// this.
     pub(crate) fn member(&self) -> &LocalMember<TreeApplication> {
         self.member.get().expect("only a member serves")
+    }
+
+    /// Writes the lines of requests from `remote` to the audit log, if there is one.
+    pub(crate) fn audit(&self, remote: SocketAddr, requests: &[Audited]) {
+        if let Some(log) = &self.audit_log {
+            requests.iter().for_each(|request| request.record(log, remote));
+        }
     }
 
     pub(crate) fn handle(&self) -> &Handle<Machine> {

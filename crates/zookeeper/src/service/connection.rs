@@ -6,19 +6,29 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use jangada_listen::{ResponseMemory, Share};
 
+use super::audit::Audited;
 use super::liveness::Lease;
 use super::sasl::Exchange;
 use super::statistics::Statistics;
 use super::watches::EventKind;
 use crate::acl::Identities;
 use crate::state::Password;
-use crate::wire::{Put, put_frame, put_reply};
+use crate::wire::{Code, Put, put_frame, put_reply};
 
-/// Limits a connection's unsent output; the connection is closed if it needs more. Reads normally
-/// wait for room, so a client reaches the limit only if it does not read its events, or if it
-/// pipelines reads with this much output between two writes.
-const OUTPUT_BYTES_MAX: usize = 128 << 20;
+/// Limits a connection's [backlog](Connection::backlog_bytes), as does the limiter's total for
+/// responses. A client reaches the limit if it does not read its events.
+const BACKLOG_BYTES_MAX: usize = 128 << 20;
+
+/// The memory of a request in a connection's queues, without its bytes.
+const FRAME_BYTES: usize = 128;
+
+/// The places that an empty queue keeps. A burst of requests leaves thousands.
+const QUEUE_PLACES_KEPT: usize = 16;
+
+/// The size of an event's frame, without its path.
+pub(super) const EVENT_BYTES: usize = 32;
 
 /// The xid that marks a frame as the event of a watch.
 const EVENT_XID: i32 = -1;
@@ -41,6 +51,8 @@ pub struct Client {
     pub waker: Waker,
     /// When the client connected, in Unix milliseconds.
     pub time_ms: u64,
+    /// The connection's access to the limiter, from which its output takes its memory.
+    pub share: Share,
 }
 
 impl std::fmt::Debug for Client {
@@ -76,8 +88,12 @@ pub(crate) struct Connection {
     /// Whether the reconfig at the front of the inbox would have a quorum, once that is known.
     pub(super) has_quorum: Option<bool>,
     pub(super) pending: VecDeque<Pending>,
-    /// The bytes of the frames in `inbox` and `pending`.
+    /// The memory of the frames in `inbox` and `pending`, in bytes.
     pub(super) held_bytes: usize,
+    /// The expected size of the replies to the reads in `pending`, in bytes.
+    pub(super) promised_bytes: usize,
+    /// The size of the largest write since the last moment without unanswered writes, in bytes.
+    pub(super) largest_write_bytes: usize,
     /// The serial number of the last write that was proposed. Writes count from 1, and the
     /// handshake has the number 0.
     pub(super) serial_sent: u64,
@@ -89,10 +105,19 @@ pub(crate) struct Connection {
     pub(super) must_repeat: bool,
 
     pub(super) output: Vec<u8>,
+    /// The limiter's memory for `output`.
+    pub(super) memory: ResponseMemory,
+    /// The size of the reply for which a read has found no memory in this step, or 0.
+    pub(super) wanted_bytes: usize,
+    /// The part of `output` that could not wait for room: events, and the replies to reads that a
+    /// later write would have overtaken.
+    backlog_bytes: usize,
     /// The arrival time of each request whose reply is in `output`, for the latency statistics.
     pub(super) answered: Vec<Duration>,
     /// Whether the driver has been woken since the connection's last step.
     pub(super) is_woken: bool,
+    /// The requests whose lines the driver has not taken yet; `None` without an audit log.
+    pub(super) audited: Option<Vec<Audited>>,
 }
 
 /// The stage that a connection has reached.
@@ -117,6 +142,8 @@ pub(super) enum Phase {
 pub(super) struct Frame {
     pub(super) bytes: Bytes,
     pub(super) arrived: Duration,
+    /// What the request counts for in [`Connection::held_bytes`].
+    pub(super) memory_bytes: usize,
 }
 
 /// A request that has begun.
@@ -127,13 +154,23 @@ pub(super) struct Pending {
 
 /// What remains to be done for a pending request.
 pub(super) enum Work {
-    /// A write that has been proposed with these identities. If `refusal` is set, that error is
-    /// proposed in place of the request.
-    Write { identities: Identities, refusal: Option<i32> },
-    /// A read that runs once all requests before it are answered.
-    Read,
+    /// A write that has been proposed with these identities.
+    Write { identities: Identities, admission: Admission },
+    /// A read that runs once all requests before it are answered, and the expected size of its
+    /// reply.
+    Read { promised_bytes: usize },
     /// A finished reply that is sent once all requests before it are answered.
     Reply(Vec<u8>),
+}
+
+/// Whether a write may take effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Admission {
+    Granted,
+    /// The ensemble has no space, so the write may not make the tree grow.
+    IfFreeing,
+    /// This error is proposed in place of the request.
+    Refused(Code),
 }
 
 /// The operation that the driver is carrying out for a connection. No request begins meanwhile.
@@ -155,6 +192,10 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Frame {
+    pub(super) fn new(bytes: Bytes, arrived: Duration) -> Frame {
+        Frame { memory_bytes: FRAME_BYTES + bytes.len(), bytes, arrived }
+    }
+
     /// Splits the frame into its xid and its request. A frame of under four bytes gives 0 and
     /// nothing.
     pub(super) fn parts(&self) -> (i32, &[u8]) {
@@ -171,6 +212,7 @@ impl Frame {
 impl Connection {
     pub(super) fn new(client: Client, identities: Identities) -> Connection {
         Connection {
+            memory: ResponseMemory::new(&client.share),
             client,
             session: 0,
             timeout_ms: 0,
@@ -187,13 +229,18 @@ impl Connection {
             has_quorum: None,
             pending: VecDeque::new(),
             held_bytes: 0,
+            promised_bytes: 0,
+            largest_write_bytes: 0,
             serial_sent: 0,
             serial_answered: 0,
             round: 0,
             must_repeat: false,
             output: Vec::new(),
+            wanted_bytes: 0,
+            backlog_bytes: 0,
             answered: Vec::new(),
             is_woken: false,
+            audited: None,
         }
     }
 
@@ -223,9 +270,11 @@ impl Connection {
 
     /// Closes the connection and drops its requests. The bytes in `output` are still sent.
     pub(super) fn close(&mut self) {
+        self.audit_unanswered();
         self.phase = Phase::Closed;
         self.waiting = None;
         self.held_bytes = 0;
+        self.promised_bytes = 0;
         self.inbox.clear();
         self.pending.clear();
     }
@@ -245,35 +294,73 @@ impl Connection {
 
     /// Updates the memory count and the statistics for a request whose reply is now in `output`.
     pub(super) fn finish(&mut self, frame: &Frame) {
-        self.held_bytes = self.held_bytes.saturating_sub(frame.bytes.len());
+        self.held_bytes = self.held_bytes.saturating_sub(frame.memory_bytes);
         self.last_request = (frame.parts().0, frame.operation());
         self.answered.push(frame.arrived);
         self.statistics.sent += 1;
     }
 
-    /// Whether more may be added to `output`. Closes the connection and drops its output if that
-    /// has exceeded [`OUTPUT_BYTES_MAX`].
-    pub(super) fn has_room(&mut self) -> bool {
-        if self.output.len() > OUTPUT_BYTES_MAX {
+    /// Takes the memory for `bytes` more output, for a reply that can wait. Returns false if the
+    /// limiter has none.
+    pub(super) fn make_room(&mut self, bytes: usize) -> bool {
+        let has_room = self.memory.grow_to(self.output.len() + bytes).is_ok();
+        if has_room {
+            self.output.reserve(bytes);
+        } else {
+            self.wanted_bytes = bytes;
+        }
+        has_room
+    }
+
+    /// Takes the memory for `bytes` more output that cannot wait. If there is none, or the backlog
+    /// is too large, this closes the connection and drops its output. Returns whether the
+    /// connection is still open.
+    pub(super) fn make_room_now(&mut self, bytes: usize) -> bool {
+        if self.is_closed() {
+            return false;
+        }
+        self.backlog_bytes += bytes;
+        if self.backlog_bytes > BACKLOG_BYTES_MAX.min(self.memory.total_bytes())
+            || self.memory.grow_urgently_to(self.output.len() + bytes).is_err()
+        {
             let client = self.client.address;
             tracing::warn!(%client, "closed a connection that does not read what it has asked for");
             self.output = Vec::new();
+            self.memory.settle(0);
             self.close();
         }
         !self.is_closed()
     }
 
+    /// Removes the output, which keeps its memory until it is sent.
+    pub(super) fn take_output(&mut self) -> Bytes {
+        self.backlog_bytes = 0;
+        self.memory.finish(std::mem::take(&mut self.output).into())
+    }
+
+    /// Frees what a burst of requests has left in the queues.
+    pub(super) fn shrink_queues(&mut self) {
+        self.inbox.shrink_to(QUEUE_PLACES_KEPT);
+        self.pending.shrink_to(QUEUE_PLACES_KEPT);
+        self.answered.shrink_to(QUEUE_PLACES_KEPT);
+    }
+
     /// Queues the event of a watch, unless the connection is closed.
     pub(super) fn send_event(&mut self, kind: EventKind, path: &str, zxid: i64) {
-        if self.has_room() {
-            self.statistics.sent += 1;
-            put_reply(&mut self.output, EVENT_XID, zxid, |out| {
-                out.put_i32(kind as i32);
-                out.put_i32(CONNECTED);
-                out.put_string(path);
-                Ok(())
-            });
+        if self.make_room_now(EVENT_BYTES + path.len()) {
+            self.put_event(kind, path, zxid);
         }
+    }
+
+    /// Queues an event for which the caller has made room.
+    pub(super) fn put_event(&mut self, kind: EventKind, path: &str, zxid: i64) {
+        self.statistics.sent += 1;
+        put_reply(&mut self.output, EVENT_XID, zxid, |out| {
+            out.put_i32(kind as i32);
+            out.put_i32(CONNECTED);
+            out.put_string(path);
+            Ok(())
+        });
     }
 
     /// Queues the response to the handshake. If the connection has no session, the response has

@@ -17,6 +17,7 @@
 //! 3. A connection sends only within a third of its session's timeout after a touch that the leader
 //!    has confirmed (`liveness.rs`).
 
+pub(crate) mod audit;
 mod auth;
 mod connection;
 mod liveness;
@@ -43,11 +44,18 @@ pub use pipeline::{Quorum, Receipt, Refusal, Step, Wait};
 pub(crate) use statistics::Statistics;
 use watches::{EventKind, Watches};
 
-use crate::acl::{self, Acl, Rules};
+use crate::acl::{self, Acl, AclId, Rules};
 use crate::ensemble::ServerId;
 use crate::state::{Change, ChangeKind, Command, Effects, FirstTree, Outcome, State};
 use crate::tree;
 use crate::wire::Malformed;
+
+/// The most entries in [`Verdicts`], which starts afresh when it is full.
+const VERDICTS_MAX: usize = 4096;
+
+/// Whether a watcher may read the nodes with an ACL. This is remembered during one command, because
+/// a multi can change a node with a long ACL thousands of times.
+type Verdicts = BTreeMap<(ConnectionId, AclId), bool>;
 
 /// The settings of a service.
 #[derive(Clone, Debug)]
@@ -59,6 +67,8 @@ pub struct Settings {
     pub(crate) server: ServerId,
     pub(crate) rules: Rules,
     pub(crate) authentication: Authentication,
+    /// Whether connections note their changes and refusals for the audit log.
+    pub(crate) is_audited: bool,
 }
 
 impl Default for Settings {
@@ -70,6 +80,7 @@ impl Default for Settings {
             server: 1,
             rules: Rules::default(),
             authentication: Authentication::default(),
+            is_audited: false,
         }
     }
 }
@@ -189,7 +200,8 @@ impl Service {
         let mut effects = std::mem::take(&mut self.effects);
         let outcome = self.state.apply(Command::decode(command)?, index, time_ms, &mut effects)?;
         if !self.watches.is_empty() {
-            effects.changes.iter().for_each(|change| self.announce(change));
+            let mut verdicts = Verdicts::new();
+            effects.changes.iter().for_each(|change| self.announce(change, &mut verdicts));
         }
         match outcome {
             Outcome::Nothing => {}
@@ -203,18 +215,18 @@ impl Service {
                 self.attached(ConnectionId(owner), session);
             }
             Outcome::NotAttached(owner) => self.close(ConnectionId(owner)),
-            Outcome::Written { owner, error } => {
-                self.written(ConnectionId(owner), error, &effects.reply)
-            }
+            Outcome::Written { owner, error } => self.written(ConnectionId(owner), error, &effects),
             Outcome::Ended { session, owner, is_requested } => {
                 self.countdown.forget(session);
                 if is_requested {
-                    self.written(ConnectionId(owner), 0, &[]);
+                    self.written(ConnectionId(owner), 0, &effects);
                 }
                 self.close(ConnectionId(owner));
             }
         }
         let digest = self.digest(outcome, &effects.reply);
+        // The changes hold what the command has replaced, which no longer counts as the tree's.
+        effects.changes.clear();
         self.effects = effects;
         Ok(digest)
     }
@@ -276,7 +288,7 @@ impl Service {
     }
 
     /// Closes a connection, if it is one of this member's.
-    fn close(&mut self, id: ConnectionId) {
+    pub(crate) fn close(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.close();
             connection.wake(&mut self.woken);
@@ -284,24 +296,29 @@ impl Service {
     }
 
     /// Sends the events for a change: first the event of the node, and then that of its parent.
-    fn announce(&mut self, Change { path, acl, kind, .. }: &Change) {
+    fn announce(&mut self, Change { path, acl, kind, .. }: &Change, verdicts: &mut Verdicts) {
         let (own, parent) = match kind {
             ChangeKind::Created { parent } => (EventKind::Created, Some(parent)),
             ChangeKind::Deleted { parent, .. } => (EventKind::Deleted, Some(parent)),
             ChangeKind::DataSet { .. } => (EventKind::DataChanged, None),
         };
-        self.fire(own, path, acl);
+        self.fire(own, path, acl, verdicts);
         if let Some((parent, path)) = parent.zip(tree::parent_of(path)) {
-            self.fire(EventKind::ChildrenChanged, path, &parent.acl);
+            self.fire(EventKind::ChildrenChanged, path, &parent.acl, verdicts);
         }
     }
 
     /// Sends an event to the connections that watch `path`. A watcher that may not read the node
     /// gets no event, but its one-shot watch is removed all the same.
-    fn fire(&mut self, kind: EventKind, path: &str, acl: &Acl) {
+    fn fire(&mut self, kind: EventKind, path: &str, acl: &Acl, verdicts: &mut Verdicts) {
         for id in self.watches.trigger(kind, path) {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
-            if connection.identities.caller(self.settings.rules).check(acl, acl::READ).is_ok() {
+            if verdicts.len() == VERDICTS_MAX {
+                verdicts.clear();
+            }
+            let rules = self.settings.rules;
+            let check = || connection.identities.caller(rules).check(acl, acl::READ).is_ok();
+            if acl.is_public(acl::READ) || *verdicts.entry((id, *acl.id())).or_insert_with(check) {
                 connection.send_event(kind, path, self.state.zxid());
                 connection.wake(&mut self.woken);
             }

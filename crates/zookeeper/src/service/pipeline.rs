@@ -18,19 +18,28 @@
 //!
 //! The member applies every command itself and answers at that moment, so the state stores no
 //! replies, and connections outlast a change of leader.
+//!
+//! A read takes the memory for its reply before it runs, and waits if there is none. But the read
+//! in step 4 cannot wait, because write 2 may be applied at any moment. So a write is proposed only
+//! while the reads before it are expected to have small replies. Otherwise the write waits in the
+//! inbox until those reads are answered, at the pace at which the client takes their replies.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use jangada_listen::ResponseMemory;
 use subtle::ConstantTimeEq;
 
-use super::connection::{Client, Connection, ConnectionId, Frame, Pending, Phase, Waiting, Work};
-use super::reads::Reading;
+use super::audit::Action;
+use super::connection::{
+    Admission, Client, Connection, ConnectionId, Frame, Pending, Phase, Waiting, Work,
+};
+use super::reads::{self, Reading};
 use super::watches::Watches;
 use super::{Mode, Service, Settings};
 use crate::ensemble::Ensemble;
-use crate::state::{Command, Content, Password, SessionWrite, State};
+use crate::state::{Command, Content, Effects, Password, SessionWrite, State};
 use crate::wire::{Code, Connect, Malformed, Read, Request, Write, op, put_frame};
 
 /// The most requests in each of a connection's queues `inbox` and `pending`. Further requests wait
@@ -42,6 +51,10 @@ const HELD_BYTES_MAX: usize = 8 << 20;
 /// The size of unsent output at which further requests wait, so that a slow client holds little
 /// memory.
 const OUTPUT_BYTES_FULL: usize = 256 << 10;
+
+/// The reads that a write may overtake in the log can promise one part in this many of the
+/// limiter's memory for responses, and at most [`HELD_BYTES_MAX`].
+const PROMISED_PARTS: usize = 16;
 
 /// The body of a SASL reply without a token: a null buffer.
 const NO_TOKEN: [u8; 4] = (-1_i32).to_be_bytes();
@@ -55,16 +68,19 @@ pub struct Step {
     pub proposals: Vec<(Receipt, BytesMut)>,
     /// An operation to start, whose result must be reported to [`Service::waited`].
     pub wait: Option<Wait>,
-    /// The bytes to send.
-    pub output: Vec<u8>,
+    /// The bytes to send. They count in the limiter until they are dropped.
+    pub output: Bytes,
+    /// The size of a reply for which there is no memory, or 0. Wait for the memory with
+    /// [`ResponseMemory::wait_for`], and pass it to [`Service::granted`].
+    pub wanted_bytes: usize,
     /// Whether the connection can take further frames.
     pub wants_input: bool,
     /// Whether to close the connection, once the output is sent.
     pub is_closed: bool,
     /// The memory of the connection's unanswered requests, in bytes.
     pub request_bytes: usize,
-    /// The memory of the connection's watches, in bytes.
-    pub watch_bytes: usize,
+    /// The memory of the connection's watches and identities, in bytes.
+    pub lasting_bytes: usize,
     /// The lowest serial number that has not been answered.
     unanswered: u64,
 }
@@ -113,7 +129,9 @@ impl Service {
     pub fn connect(&mut self, client: Client) -> ConnectionId {
         self.connection_last.0 += 1;
         let identities = self.settings.authentication.first_identities(&client);
-        self.connections.insert(self.connection_last, Connection::new(client, identities));
+        let mut connection = Connection::new(client, identities);
+        connection.audited = self.settings.is_audited.then(Vec::new);
+        self.connections.insert(self.connection_last, connection);
         self.connection_last
     }
 
@@ -139,6 +157,7 @@ impl Service {
     ) -> Step {
         let mut step = Step::default();
         let mut pipeline = self.pipeline(id).expect("it is connected");
+        pipeline.connection.wanted_bytes = 0;
         let received = pipeline.receive(frames, now);
         pipeline.repeat(&mut step);
         pipeline.advance();
@@ -163,19 +182,29 @@ impl Service {
             && !connection.output.is_empty()
             && self.touches.may_send(id, connection, now, &mut self.woken)
         {
-            step.output = std::mem::take(&mut connection.output);
+            step.output = connection.take_output();
             self.statistics.take_sent(
                 &mut connection.statistics,
                 connection.answered.drain(..),
                 now,
             );
         }
+        connection.memory.settle(connection.output.len());
+        // A connection must not wait for memory while it holds some. Once its output is sent, the
+        // next step tries again.
+        if can_send && step.output.is_empty() && connection.output.is_empty() {
+            step.wanted_bytes = connection.wanted_bytes;
+        }
+        // An idle client sends only pings.
+        if connection.outstanding() == 0 && connection.last_request.1 == op::PING {
+            connection.shrink_queues();
+        }
         step.unanswered = connection.serial_unanswered();
         step.is_closed = connection.is_closed() && connection.output.is_empty();
         step.wants_input =
             connection.inbox.len() < PENDING_MAX && connection.held_bytes < HELD_BYTES_MAX;
         step.request_bytes = connection.held_bytes;
-        step.watch_bytes = self.watches.bytes_of(id);
+        step.lasting_bytes = self.watches.bytes_of(id) + connection.identities.bytes();
         step
     }
 
@@ -183,7 +212,8 @@ impl Service {
     /// [`Service::step`] afterwards.
     ///
     /// If the proposal is still unanswered, the next step proposes all unanswered writes again.
-    /// After a `refusal`, the writes that need space are proposed as errors.
+    /// After a `refusal`, the writes that need space are proposed as errors, and those that seem to
+    /// free space on the condition that they do.
     pub fn settled(&mut self, id: ConnectionId, receipt: Receipt, refusal: Option<Refusal>) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if receipt.round != connection.round || receipt.serial < connection.serial_unanswered() {
@@ -192,13 +222,23 @@ impl Service {
         connection.must_repeat = true;
         if refusal == Some(Refusal::NoSpace) {
             for Pending { frame, work } in &mut connection.pending {
-                if let (Work::Write { refusal, .. }, Ok(Request::Write(write))) =
-                    (work, Request::decode(frame.parts().1))
+                if let Work::Write { admission: admission @ Admission::Granted, .. } = work
+                    && let Ok(Request::Write(write)) = Request::decode(frame.parts().1)
                     && !write.only_removes()
                 {
-                    *refusal = Some(Code::QuotaExceeded as i32);
+                    *admission = match self.state.is_likely_to_free(&write) {
+                        true => Admission::IfFreeing,
+                        false => Admission::Refused(Code::QuotaExceeded),
+                    };
                 }
             }
+        }
+    }
+
+    /// Gives a connection the memory that a [`Step`] has wanted. Call [`Service::step`] afterwards.
+    pub fn granted(&mut self, id: ConnectionId, memory: ResponseMemory) {
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.memory = memory;
         }
     }
 
@@ -241,11 +281,11 @@ impl Service {
 
     /// Answers the oldest write of a connection, and runs the reads that waited behind that write.
     /// Does nothing if the connection is closed, or is on another member.
-    pub(super) fn written(&mut self, id: ConnectionId, error: i32, body: &[u8]) {
+    pub(super) fn written(&mut self, id: ConnectionId, error: i32, effects: &Effects) {
         if let Some(mut pipeline) =
             self.pipeline(id).filter(|pipeline| !pipeline.connection.is_closed())
         {
-            pipeline.answer_write(error, body);
+            pipeline.answer_write(error, effects);
             pipeline.advance();
             self.connections.entry(id).and_modify(|connection| connection.wake(&mut self.woken));
         }
@@ -282,8 +322,9 @@ impl Pipeline<'_> {
         let mut count = 0;
         if !matches!(connection.phase, Phase::Draining | Phase::Closed) {
             for bytes in frames {
-                connection.held_bytes += bytes.len();
-                connection.inbox.push_back(Frame { bytes, arrived });
+                let frame = Frame::new(bytes, arrived);
+                connection.held_bytes += frame.memory_bytes;
+                connection.inbox.push_back(frame);
                 count += 1;
             }
         }
@@ -366,7 +407,7 @@ impl Pipeline<'_> {
         };
         let connection = &mut *self.connection;
         let owner = self.id.0;
-        connection.held_bytes -= connection.take_from_inbox().bytes.len();
+        connection.held_bytes -= connection.take_from_inbox().memory_bytes;
         let (shortest, longest) = self.settings.session_timeout_ms.clone().into_inner();
         let timeout_ms = connect.timeout_ms.clamp(shortest, longest);
         connection.timeout_ms = timeout_ms;
@@ -449,32 +490,64 @@ impl Pipeline<'_> {
                 if needs_barrier && !self.is_fresh(step) {
                     return Progress::Waits;
                 }
-                let frame = self.connection.take_from_inbox();
-                match self.connection.pending.is_empty() {
-                    true => self.answer_read(&frame, &read),
-                    false => self.connection.pending.push_back(Pending { frame, work: Work::Read }),
-                }
+                return self.begin_read(&read);
             }
         }
         Progress::Begun
     }
 
-    /// Gives a write the next serial number, and proposes it.
+    /// Answers the read at the front of the inbox, or queues it behind the requests that have
+    /// begun. The read waits in the inbox if it is next, and there is no memory for its reply.
+    fn begin_read(&mut self, read: &Read<'_>) -> Progress {
+        let bytes = self.reply_bytes(read);
+        match self.connection.pending.is_empty() {
+            true if !self.connection.make_room(bytes.unwrap_or(0)) => return Progress::Waits,
+            true => {
+                let frame = self.connection.take_from_inbox();
+                self.answer_read(&frame, bytes.map(|_| read));
+            }
+            false => {
+                // One of the writes ahead may store the data that this read returns.
+                let connection = &mut *self.connection;
+                let promised_bytes = bytes.unwrap_or(0) + connection.largest_write_bytes;
+                connection.promised_bytes += promised_bytes;
+                let frame = connection.take_from_inbox();
+                connection
+                    .pending
+                    .push_back(Pending { frame, work: Work::Read { promised_bytes } });
+            }
+        }
+        Progress::Begun
+    }
+
+    /// Gives a write the next serial number, and proposes it. The write waits while the reads
+    /// before it have large replies, or the commands before it take much memory.
     ///
     /// A reconfig first waits for the requests before it, and then for the driver to check that a
     /// majority of the new ensemble is running. If a check fails, the error is proposed in its
     /// place.
     fn begin_write(&mut self, write: &Write<'_>, step: &mut Step) -> Progress {
         let connection = &mut *self.connection;
-        let mut refusal = None;
+        let promised_bytes_max =
+            (connection.memory.total_bytes() / PROMISED_PARTS).min(HELD_BYTES_MAX);
+        let is_crowded = connection.promised_bytes > promised_bytes_max
+            || connection.held_bytes > 2 * HELD_BYTES_MAX;
+        match connection.pending.front().map(|pending| &pending.work) {
+            None => {}
+            Some(Work::Write { .. }) if !is_crowded => {}
+            // A read at the front is waiting for room, and this write could be applied before it.
+            Some(_) => return Progress::Waits,
+        }
+        let request_bytes = connection.inbox.front().map_or(0, |frame| frame.bytes.len());
+        let rules = self.settings.rules;
+        let mut refusal =
+            connection.identities.caller(rules).check_expansion(write.acls(), request_bytes).err();
         if let Write::Reconfig(request) = write {
             // The checks of a reconfig must see the effects of the connection's earlier writes.
             if !connection.pending.is_empty() {
                 return Progress::Waits;
             }
-            let plan = self
-                .state
-                .plan_reconfig(request, &connection.identities.caller(self.settings.rules));
+            let plan = self.state.plan_reconfig(request, &connection.identities.caller(rules));
             match (plan, connection.has_quorum.take()) {
                 (Ok(ensemble), None) => {
                     connection.waiting = Some(Waiting::Quorum);
@@ -482,16 +555,22 @@ impl Pipeline<'_> {
                     return Progress::Waits;
                 }
                 (Ok(_), Some(true)) => {}
-                (Ok(_), Some(false)) => refusal = Some(Code::NewConfigNoQuorum as i32),
-                (Err(code), _) => refusal = Some(code as i32),
+                (Ok(_), Some(false)) => refusal = Some(Code::NewConfigNoQuorum),
+                (Err(code), _) => refusal = Some(code),
             }
         }
         if let Write::CloseSession = write {
             connection.phase = Phase::Draining;
         }
         connection.serial_sent += 1;
-        let work = Work::Write { identities: connection.identities.clone(), refusal };
-        let pending = Pending { frame: connection.take_from_inbox(), work };
+        connection.largest_write_bytes = connection.largest_write_bytes.max(request_bytes);
+        // The command carries the identities.
+        let mut frame = connection.take_from_inbox();
+        frame.memory_bytes += connection.identities.bytes();
+        connection.held_bytes += connection.identities.bytes();
+        let admission = refusal.map_or(Admission::Granted, Admission::Refused);
+        let work = Work::Write { identities: connection.identities.clone(), admission };
+        let pending = Pending { frame, work };
         step.proposals.extend(self.command(self.connection.serial_sent, &pending));
         self.connection.pending.push_back(pending);
         Progress::Begun
@@ -504,13 +583,17 @@ impl Pipeline<'_> {
         serial: u64,
         Pending { frame, work }: &Pending,
     ) -> Option<(Receipt, BytesMut)> {
-        let Work::Write { identities, refusal } = work else { return None };
+        let Work::Write { identities, admission } = work else { return None };
         let write = SessionWrite {
             session: self.connection.session,
             owner: self.id.0,
             serial,
             caller: identities.caller(self.settings.rules),
-            content: refusal.map_or(Content::Request(frame.parts().1), Content::Refusal),
+            content: match admission {
+                Admission::Granted => Content::Request(frame.parts().1),
+                Admission::IfFreeing => Content::Freeing(frame.parts().1),
+                Admission::Refused(code) => Content::Refusal(*code as i32),
+            },
         };
         Some((Receipt { round: self.connection.round, serial }, Command::Write(write).encode()))
     }
@@ -539,6 +622,7 @@ impl Pipeline<'_> {
     /// Works like `reply`, but can send both an error and a body.
     fn reply_with(&mut self, zxid: i64, error: i32, body: &[u8]) {
         let frame = self.connection.take_from_inbox();
+        self.connection.audit_denial(error, || Action::Login);
         let mut reply = Vec::new();
         put_answer(&mut reply, &frame, zxid, error, body);
         self.connection.pending.push_back(Pending { frame, work: Work::Reply(reply) });
@@ -553,14 +637,20 @@ impl Pipeline<'_> {
 
     /// Queues the reply to the write at the front of `pending`. After a successful reconfig, the
     /// output is held back until Raft's members have changed.
-    fn answer_write(&mut self, error: i32, body: &[u8]) {
+    fn answer_write(&mut self, error: i32, effects: &Effects) {
         let connection = &mut *self.connection;
-        let Some(Pending { frame, work: Work::Write { .. } }) = connection.pending.pop_front()
+        let Some(Pending { frame, work: Work::Write { identities, .. } }) =
+            connection.pending.pop_front()
         else {
             panic!("service invariant 1: a write is applied before the requests ahead of it");
         };
         connection.serial_answered += 1;
-        put_answer(&mut connection.output, &frame, self.state.zxid(), error, body);
+        if connection.serial_answered == connection.serial_sent {
+            connection.largest_write_bytes = 0;
+        }
+        let zxid = self.state.zxid();
+        connection.audit_write(frame.parts().1, &identities, effects, error, zxid);
+        put_answer(&mut connection.output, &frame, zxid, error, &effects.reply);
         connection.finish(&frame);
         if frame.operation() == op::RECONFIG && error == 0 && connection.waiting.is_none() {
             connection.waiting = Some(Waiting::Members { is_requested: false });
@@ -568,26 +658,14 @@ impl Pipeline<'_> {
     }
 
     /// Answers the requests at the front of `pending`, up to the next write.
-    ///
-    /// Reads normally wait while the output is full. But if a later write has been proposed, they
-    /// run at once, because that write could be applied at any moment and they must not see its
-    /// effect.
     fn advance(&mut self) {
-        let is_ready = |connection: &Connection| match connection.pending.front() {
-            None | Some(Pending { work: Work::Write { .. }, .. }) => false,
-            Some(_) => {
-                connection.output.len() < OUTPUT_BYTES_FULL
-                    || connection.serial_answered < connection.serial_sent
-            }
-        };
-        while is_ready(self.connection) && self.connection.has_room() {
-            let Pending { frame, work } =
-                self.connection.pending.pop_front().expect("one is ready");
-            if let Work::Reply(reply) = work {
-                self.connection.output.put_slice(&reply);
-                self.connection.finish(&frame);
-            } else if let Ok(Request::Read(read)) = Request::decode(frame.parts().1) {
-                self.answer_read(&frame, &read);
+        while let Some(Pending { frame, work }) = self.connection.pending.front() {
+            let request = match work {
+                Work::Write { .. } => break,
+                Work::Read { .. } | Work::Reply(_) => frame.bytes.slice(4..),
+            };
+            if !self.answer_next(&request) {
+                break;
             }
         }
         if matches!(self.connection.phase, Phase::Draining) && self.connection.pending.is_empty() {
@@ -595,13 +673,58 @@ impl Pipeline<'_> {
         }
     }
 
-    fn answer_read(&mut self, frame: &Frame, read: &Read<'_>) {
+    /// Answers the first request in `pending`, which has these bytes and is no write. Returns false
+    /// if it has to wait, or the connection has closed.
+    ///
+    /// A read normally waits while the output is full, or there is no memory for its reply. But if
+    /// a later write has been proposed, the read runs at once, because that write could be applied
+    /// at any moment and the read must not see its effect.
+    fn answer_next(&mut self, request: &[u8]) -> bool {
+        let read = match Request::decode(request) {
+            Ok(Request::Read(read)) => Some(read),
+            _ => None,
+        };
+        let bytes = read.as_ref().map_or(Ok(0), |read| self.reply_bytes(read));
+        let connection = &mut *self.connection;
+        let has_room = match connection.serial_answered < connection.serial_sent {
+            true => connection.make_room_now(bytes.unwrap_or(0)),
+            false => {
+                connection.output.len() < OUTPUT_BYTES_FULL
+                    && connection.make_room(bytes.unwrap_or(0))
+            }
+        };
+        if !has_room {
+            return false;
+        }
+        let Pending { frame, work } = connection.pending.pop_front().expect("one is next");
+        match (work, read) {
+            (Work::Read { promised_bytes }, Some(read)) => {
+                connection.promised_bytes -= promised_bytes;
+                self.answer_read(&frame, bytes.map(|_| &read));
+            }
+            (Work::Reply(reply), _) => {
+                connection.output.put_slice(&reply);
+                connection.finish(&frame);
+            }
+            _ => unreachable!("the next request is a read, or has a finished reply"),
+        }
+        true
+    }
+
+    /// See [`reads::reply_bytes`].
+    fn reply_bytes(&self, read: &Read<'_>) -> Result<usize, Code> {
+        reads::reply_bytes(read, self.state, self.connection, self.settings.rules)
+    }
+
+    /// Queues the reply to a read, or the error that it gets instead of running.
+    fn answer_read(&mut self, frame: &Frame, read: Result<&Read<'_>, Code>) {
         let Pipeline { id, connection, settings, state, watches, .. } = self;
-        Reading { id: *id, state, rules: settings.rules, watches }.answer(
-            connection,
-            frame.parts().0,
-            read,
-        );
+        let reading =
+            Reading { id: *id, state, rules: settings.rules, watches, denied: Vec::new() };
+        match read {
+            Ok(read) => reading.answer(connection, frame.parts().0, read),
+            Err(code) => put_answer(&mut connection.output, frame, state.zxid(), code as i32, &[]),
+        }
         connection.finish(frame);
     }
 }

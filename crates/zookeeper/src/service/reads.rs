@@ -1,9 +1,15 @@
 //! Answers reads from this member's state. A read sets its watch under the same lock, so no change
 //! can slip in between the two.
+//!
+//! The size of a reply is known before the read runs, so the connection can take the memory first.
+
+use std::ops::Bound;
 
 use bytes::BufMut;
+use jangada_ops::audit::Text;
 
-use super::connection::{Connection, ConnectionId};
+use super::audit::Action;
+use super::connection::{Connection, ConnectionId, EVENT_BYTES};
 use super::watches::{self, EventKind, Watches};
 use crate::acl::{self, Caller, Rules};
 use crate::state::State;
@@ -13,8 +19,63 @@ use crate::wire::{AclEntry, Code, Put, Read, WatchLists, op, put_acl, put_failed
 /// Limits the reply to a multiRead, whose request can name one large node many thousand times.
 const MULTI_BYTES_MAX: usize = 64 << 20;
 
+/// Limits any other reply to what the length of a frame can express.
+const REPLY_BYTES_MAX: usize = i32::MAX as usize;
+
+/// More than a reply takes besides its data, names and ACL: its header, some lengths and a Stat.
+const FIXED_BYTES: usize = 96;
+
 /// The zxid in an event that setWatches sends for a change which the client has missed.
 const MISSED_ZXID: i64 = -1;
+
+/// Returns at least the size of what `read` would add to the output of `connection`, in bytes. This
+/// takes time only for each path in the request, except for a list of ephemeral nodes.
+///
+/// Fails if the reply would be too large to send.
+pub(super) fn reply_bytes(
+    read: &Read<'_>,
+    state: &State,
+    connection: &Connection,
+    rules: Rules,
+) -> Result<usize, Code> {
+    let caller = connection.identities.caller(rules);
+    let of_node = |path: &str, permissions, bytes: fn(&Node) -> usize| {
+        readable(state, path, permissions, &caller).map_or(0, bytes)
+    };
+    let of_part = |read: &Read<'_>| match read {
+        Read::GetData { path, .. } => of_node(path, acl::READ, Node::data_bytes),
+        Read::GetChildren { path, .. } => {
+            of_node(path, acl::READ, |node| 4 * node.child_count() + node.child_name_bytes())
+        }
+        // Hiding a hash can add two bytes to an entry.
+        Read::GetAcl(path) => of_node(path, acl::READ | acl::ADMIN, |node| {
+            node.acl.encoded_bytes() + 2 * node.acl.len()
+        }),
+        Read::GetEphemerals(prefix) => {
+            ephemerals(state, connection.session, prefix).map(|path| 4 + path.len()).sum()
+        }
+        Read::SetWatches(lists) => {
+            let paths = lists.data.iter().chain(&lists.exists).chain(&lists.children);
+            paths.map(|path| EVENT_BYTES + path.len()).sum()
+        }
+        Read::Sync(path) => path.len(),
+        Read::WhoAmI => connection.identities.bytes(),
+        Read::Exists { .. }
+        | Read::GetAllChildrenNumber(_)
+        | Read::Multi(_)
+        | Read::AddWatch { .. }
+        | Read::CheckWatches { .. }
+        | Read::RemoveWatches { .. }
+        | Read::Ping => 0,
+    };
+    let (bytes, bytes_max) = match read {
+        Read::Multi(parts) => {
+            (parts.iter().map(|part| FIXED_BYTES + of_part(part)).sum(), MULTI_BYTES_MAX)
+        }
+        _ => (of_part(read), REPLY_BYTES_MAX),
+    };
+    Some(FIXED_BYTES + bytes).filter(|bytes| *bytes <= bytes_max).ok_or(Code::MarshallingError)
+}
 
 /// The parts of the service that are needed to answer a read of the connection `id`.
 pub(super) struct Reading<'a> {
@@ -22,6 +83,8 @@ pub(super) struct Reading<'a> {
     pub(super) state: &'a State,
     pub(super) rules: Rules,
     pub(super) watches: &'a mut Watches,
+    /// The paths that the caller was not allowed to read.
+    pub(super) denied: Vec<Text>,
 }
 
 impl<'a> Reading<'a> {
@@ -35,6 +98,9 @@ impl<'a> Reading<'a> {
         let session = connection.session;
         let zxid = self.state.zxid();
         put_reply(&mut connection.output, xid, zxid, |out| self.body(out, read, &caller, session));
+        for path in self.denied {
+            connection.audit_denial(Code::NoAuth as i32, || Action::Read { path });
+        }
     }
 
     /// Runs a read, sets or removes its watch, and appends the body of the reply to `out`.
@@ -84,18 +150,15 @@ impl<'a> Reading<'a> {
                 out.put_stat(&node.stat());
             }
             Read::GetAllChildrenNumber(path) => {
-                let mut count = 0;
-                self.readable(path, acl::READ, caller)?.walk("", |_, _| count += 1);
-                out.put_length(count - 1);
+                let below = self.readable(path, acl::READ, caller)?.usage().count - 1;
+                out.put_i32(i32::try_from(below).unwrap_or(i32::MAX));
             }
             Read::GetEphemerals(prefix) => {
-                let prefix = if matches!(prefix.trim(), "" | "/") { "" } else { prefix };
-                let own = self.state.tree().ephemerals().get(&session).into_iter().flatten();
-                let paths = own.filter(|path| path.starts_with(prefix));
+                let paths = ephemerals(self.state, session, prefix);
                 out.put_length(paths.clone().count());
                 paths.for_each(|path| out.put_string(path));
             }
-            Read::Multi(parts) => self.multi(out, parts, caller, session)?,
+            Read::Multi(parts) => self.multi(out, parts, caller, session),
             Read::Sync(path) => out.put_string(path),
             Read::AddWatch { path, mode } => {
                 let kind = match mode {
@@ -112,7 +175,7 @@ impl<'a> Reading<'a> {
                     return Err(Code::NoWatcher);
                 }
                 if let Read::RemoveWatches { .. } = read {
-                    self.watches.remove(self.id, path, kinds);
+                    self.watches.remove(self.id, &path.as_ref().into(), kinds);
                 }
             }
             Read::WhoAmI => {
@@ -127,21 +190,10 @@ impl<'a> Reading<'a> {
         Ok(())
     }
 
-    /// Runs the parts of a multiRead. Each part succeeds or fails by itself, but the whole request
-    /// fails if its reply grows too large.
-    fn multi(
-        &mut self,
-        out: &mut Vec<u8>,
-        parts: &[Read<'_>],
-        caller: &Caller<'_>,
-        session: i64,
-    ) -> Result<(), Code> {
-        let end = out.len() + MULTI_BYTES_MAX;
+    /// Runs the parts of a multiRead. Each part succeeds or fails by itself.
+    fn multi(&mut self, out: &mut Vec<u8>, parts: &[Read<'_>], caller: &Caller<'_>, session: i64) {
         for part in parts {
             let begin = out.len();
-            if begin > end {
-                return Err(Code::MarshallingError);
-            }
             out.put_part(
                 if let Read::GetData { .. } = part { op::GET_DATA } else { op::GET_CHILDREN },
                 0,
@@ -152,7 +204,6 @@ impl<'a> Reading<'a> {
             }
         }
         out.put_end_of_parts();
-        Ok(())
     }
 
     /// Handles setWatches, with which a client restores the watches of its previous connection. A
@@ -180,31 +231,59 @@ impl<'a> Reading<'a> {
             (&lists.persistent, watches::PERSISTENT, |_, _| None),
             (&lists.recursive, watches::RECURSIVE, |_, _| None),
         ];
+        let identities = connection.identities.clone();
+        let caller = identities.caller(self.rules);
         for (paths, kind, missed) in kinds {
             for path in paths {
                 let node = self.state.tree().get(path);
-                let caller = connection.identities.caller(self.rules);
                 let is_hidden =
                     node.is_some_and(|node| caller.check(&node.acl, acl::READ).is_err());
                 match missed(node, lists.zxid) {
                     Some(_) if is_hidden => {}
-                    Some(event) => connection.send_event(event, path, MISSED_ZXID),
+                    Some(event) => connection.put_event(event, path, MISSED_ZXID),
                     None => self.watches.add(self.id, path, kind),
                 }
             }
         }
     }
 
-    /// Returns the node at `path`, if it exists and the caller has one of the `permissions` on it.
+    /// Calls [`readable`], and notes a denial.
     fn readable(
-        &self,
+        &mut self,
         path: &str,
         permissions: i32,
         caller: &Caller<'_>,
     ) -> Result<&'a Node, Code> {
-        let node = self.state.tree().get(path).ok_or(Code::NoNode)?;
-        caller.check(&node.acl, permissions).map(|()| node)
+        let node = readable(self.state, path, permissions, caller);
+        if let Err(Code::NoAuth) = node {
+            self.denied.push(Text::of(path.as_bytes()));
+        }
+        node
     }
+}
+
+/// Returns the node at `path`, if it exists and the caller has one of the `permissions` on it.
+fn readable<'s>(
+    state: &'s State,
+    path: &str,
+    permissions: i32,
+    caller: &Caller<'_>,
+) -> Result<&'s Node, Code> {
+    let node = state.tree().get(path).ok_or(Code::NoNode)?;
+    caller.check(&node.acl, permissions).map(|()| node)
+}
+
+/// Returns the paths of a session's ephemeral nodes that begin with `prefix`, in order.
+fn ephemerals<'s>(
+    state: &'s State,
+    session: i64,
+    prefix: &'s str,
+) -> impl Iterator<Item = &'s str> + Clone {
+    let prefix = if matches!(prefix.trim(), "" | "/") { "" } else { prefix };
+    let range = (Bound::Included(prefix), Bound::Unbounded);
+    let own = state.tree().ephemerals().get(&session).into_iter();
+    let from_prefix = own.flat_map(move |paths| paths.range::<str, _>(range));
+    from_prefix.map(|path| path.as_str()).take_while(move |path| path.starts_with(prefix))
 }
 
 /// Replaces the password hash in a `digest` entry with `x`. Callers without the permission `ADMIN`
@@ -217,6 +296,6 @@ fn without_hash(entry: &AclEntry) -> AclEntry {
 }
 
 /// Returns the user in an ID of the form `user:hash`.
-fn user_of(digest: &str) -> &str {
+pub(super) fn user_of(digest: &str) -> &str {
     digest.split_once(':').map_or(digest, |(user, _)| user)
 }

@@ -1,11 +1,14 @@
 //! Tests the service with two members that share one log. Each test decides which proposals commit,
 //! and in which order.
 
+mod costs;
+
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada::entry::HEADER_BYTES;
+use jangada_listen::{Limiter, Limits};
 
 use super::*;
 use crate::wire::{Code, Put, Reader, op, put_create};
@@ -15,6 +18,8 @@ const TIMEOUT: Duration = Duration::from_secs(6);
 
 struct Cluster {
     members: [Shared; 2],
+    /// The limiter of a server with 256 MiB, which both members use.
+    limiter: Limiter,
     index: u64,
     now: Duration,
 }
@@ -31,7 +36,8 @@ impl Cluster {
         let members = [0, 1 << 32]
             .map(|entropy| Shared::new(Settings { rules, ..Settings::default() }, entropy));
         members.iter().for_each(|member| member.with(|service| service.set_mode(Mode::Serving)));
-        let mut cluster = Cluster { members, index: 0, now: Duration::ZERO };
+        let limiter = Limiter::new(&Limits::for_connections_of(32 << 10, Some(256 << 20)));
+        let mut cluster = Cluster { members, limiter, index: 0, now: Duration::ZERO };
         empty_tree(1).iter().for_each(|command| cluster.commit(command));
         cluster
     }
@@ -60,13 +66,13 @@ impl Cluster {
         let mut output = Vec::new();
         loop {
             let step = self.step(session, std::mem::take(&mut frames));
-            output.extend(step.output);
+            output.extend_from_slice(&step.output);
             step.proposals.iter().for_each(|(_, command)| self.commit(command));
             match step.wait {
                 Some(_) => {
                     self.members[session.member].with(|service| service.waited(session.id, true))
                 }
-                None if step.proposals.is_empty() => return output,
+                None if step.proposals.is_empty() && step.output.is_empty() => return output,
                 None => {}
             }
         }
@@ -81,7 +87,9 @@ impl Cluster {
     fn connect(&mut self, member: usize, resumed: Option<&[u8]>) -> Session {
         let address = ([127, 0, 0, 1], 1).into();
         let waker = Waker::noop().clone();
-        let client = Client { address, subject: None, entropy: [[7; 16]; 2], waker, time_ms: 0 };
+        let share = self.limiter.share_of(address);
+        let entropy = [[7; 16]; 2];
+        let client = Client { address, subject: None, entropy, waker, time_ms: 0, share };
         let id = self.members[member].with(|service| service.connect(client));
         let mut session = Session { member, id, handshake: Vec::new() };
         let mut frame = vec![0; 12];

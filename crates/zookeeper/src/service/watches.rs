@@ -7,6 +7,7 @@
 //! recursive watch on `/`. When `/a/b` is deleted, A and C get `Deleted` for `/a/b`, and then B
 //! gets `ChildrenChanged` for `/a`. The watches of A and B are removed, and that of C stays.
 
+use std::collections::btree_map::Range;
 use std::collections::{BTreeMap, BTreeSet};
 
 use smol_str::SmolStr;
@@ -27,8 +28,8 @@ pub(super) const PERSISTENT: Kinds = 4;
 /// firing.
 pub(super) const RECURSIVE: Kinds = 8;
 
-/// The estimated memory of a watch in both maps, without its path.
-const WATCH_BYTES: usize = 256;
+/// The measured memory of a watch in both maps, without the bytes of its path.
+const WATCH_BYTES: usize = 144;
 
 /// What has happened to a node, with its number on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,12 +43,15 @@ pub(super) enum EventKind {
 /// All watches on this member, indexed by path and by connection.
 #[derive(Debug, Default)]
 pub(super) struct Watches {
-    by_path: BTreeMap<SmolStr, BTreeMap<ConnectionId, Kinds>>,
+    /// One map for all, because a map for each path would take more memory than its one watch.
+    by_path: BTreeMap<(SmolStr, ConnectionId), Kinds>,
     /// The watched paths of each connection, so that its watches can be removed without a search.
     by_connection: BTreeMap<ConnectionId, WatchedPaths>,
     /// How many of the watches are recursive. While there are none, a change need not check the
     /// ancestors of its node.
     recursive: usize,
+    /// How many distinct paths are watched.
+    paths: usize,
 }
 
 /// The paths that one connection watches, and the estimated memory of those watches.
@@ -69,13 +73,12 @@ impl Watches {
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = (&str, ConnectionId)> {
-        self.by_path.iter().flat_map(|(path, watchers)| watchers.keys().map(|id| (&**path, *id)))
+        self.by_path.keys().map(|(path, id)| (&**path, *id))
     }
 
     /// Returns the numbers of watching connections, of watched paths, and of pairs of the two.
     pub(super) fn counts(&self) -> [usize; 3] {
-        let pairs = self.by_connection.values().map(|own| own.paths.len()).sum();
-        [self.by_connection.len(), self.by_path.len(), pairs]
+        [self.by_connection.len(), self.paths, self.by_path.len()]
     }
 
     /// Returns the estimated memory of a connection's watches, in bytes.
@@ -85,15 +88,16 @@ impl Watches {
 
     /// Whether the connection has a watch of any of these `kinds` on `path`.
     pub(super) fn has(&self, id: ConnectionId, path: &str, kinds: Kinds) -> bool {
-        self.by_path
-            .get(path)
-            .and_then(|watchers| watchers.get(&id))
-            .is_some_and(|own| own & kinds != 0)
+        self.by_path.get(&(path.into(), id)).is_some_and(|own| own & kinds != 0)
     }
 
     pub(super) fn add(&mut self, id: ConnectionId, path: &str, kind: Kinds) {
         let path = SmolStr::new(path);
-        let kinds = self.by_path.entry(path.clone()).or_default().entry(id).or_default();
+        // The watchers of a path share its bytes.
+        let known = self.of_path(&path).next().map(|((known, _), _)| known.clone());
+        self.paths += usize::from(known.is_none());
+        let path = known.unwrap_or(path);
+        let kinds = self.by_path.entry((path.clone(), id)).or_default();
         if *kinds == 0 {
             let own = self.by_connection.entry(id).or_default();
             own.bytes += WATCH_BYTES + path.len();
@@ -105,18 +109,16 @@ impl Watches {
 
     /// Removes a connection's watches of the kinds `removed` on `path`, and any map entries that
     /// become empty.
-    pub(super) fn remove(&mut self, id: ConnectionId, path: &str, removed: Kinds) {
-        let Some(watchers) = self.by_path.get_mut(path) else { return };
-        let Some(kinds) = watchers.get_mut(&id) else { return };
+    pub(super) fn remove(&mut self, id: ConnectionId, path: &SmolStr, removed: Kinds) {
+        let key = (path.clone(), id);
+        let Some(kinds) = self.by_path.get_mut(&key) else { return };
         self.recursive -= usize::from(removed & *kinds & RECURSIVE != 0);
         *kinds &= !removed;
         if *kinds != 0 {
             return;
         }
-        watchers.remove(&id);
-        if watchers.is_empty() {
-            self.by_path.remove(path);
-        }
+        self.by_path.remove(&key);
+        self.paths -= usize::from(self.of_path(path).next().is_none());
         if let Some(own) = self.by_connection.get_mut(&id) {
             own.paths.remove(path);
             own.bytes -= WATCH_BYTES + path.len();
@@ -140,12 +142,13 @@ impl Watches {
             EventKind::Deleted => (DATA | CHILDREN, PERSISTENT | RECURSIVE),
             EventKind::ChildrenChanged => (CHILDREN, PERSISTENT),
         };
-        let mut ids: Vec<ConnectionId> = self.watchers(path, one_shot | lasting).collect();
-        ids.iter().for_each(|id| self.remove(*id, path, one_shot));
+        let key = SmolStr::new(path);
+        let mut ids: Vec<ConnectionId> = self.watchers(&key, one_shot | lasting).collect();
+        ids.iter().for_each(|id| self.remove(*id, &key, one_shot));
         if self.recursive > 0 && lasting & RECURSIVE != 0 {
             let above = |path| tree::parent_of(path).filter(|parent| *parent != path);
             for ancestor in std::iter::successors(above(path), |path| above(*path)) {
-                ids.extend(self.watchers(ancestor, RECURSIVE));
+                ids.extend(self.watchers(&ancestor.into(), RECURSIVE));
             }
             ids.sort_unstable();
             ids.dedup();
@@ -154,8 +157,16 @@ impl Watches {
     }
 
     /// Returns the connections that have a watch of any of these `kinds` on exactly `path`.
-    fn watchers(&self, path: &str, kinds: Kinds) -> impl Iterator<Item = ConnectionId> + use<'_> {
-        let all = self.by_path.get(path).into_iter().flatten();
-        all.filter(move |(_, own)| *own & kinds != 0).map(|(id, _)| *id)
+    fn watchers(
+        &self,
+        path: &SmolStr,
+        kinds: Kinds,
+    ) -> impl Iterator<Item = ConnectionId> + use<'_> {
+        self.of_path(path).filter(move |(_, own)| *own & kinds != 0).map(|((_, id), _)| *id)
+    }
+
+    fn of_path(&self, path: &SmolStr) -> Range<'_, (SmolStr, ConnectionId), Kinds> {
+        let key = |id| (path.clone(), ConnectionId(id));
+        self.by_path.range(key(0)..=key(u64::MAX))
     }
 }

@@ -14,6 +14,9 @@ pub(crate) type Password = [u8; 16];
 /// The ID of a connection, which is unique across all members and restarts.
 pub(crate) type Owner = u64;
 
+/// Marks [`Content::Freeing`] in the field that otherwise holds 0 or an error, which is negative.
+const FREEING: i32 = 1;
+
 /// A command in the log. Every command is safe to propose twice.
 #[derive(Debug)]
 pub(crate) enum Command<'a> {
@@ -51,6 +54,8 @@ pub(crate) struct SessionWrite<'a> {
 pub(crate) enum Content<'a> {
     /// The bytes of the request as the client sent them, without the xid.
     Request(&'a [u8]),
+    /// The same, for an ensemble without space: the request fails if it makes the tree grow.
+    Freeing(&'a [u8]),
     /// The error with which the member has refused the request. The refusal goes through the log
     /// under the request's serial number, so that an earlier proposal of the request cannot take
     /// effect after the client has seen the error.
@@ -96,6 +101,7 @@ impl<'a> Command<'a> {
                 caller.encode(&mut out);
                 let (error, request) = match *content {
                     Content::Request(request) => (0, request),
+                    Content::Freeing(request) => (FREEING, request),
                     Content::Refusal(error) => (error, &[][..]),
                 };
                 out.put_i32(error);
@@ -147,6 +153,7 @@ impl<'a> Command<'a> {
                 caller: Caller::decode(reader)?,
                 content: match reader.i32()? {
                     0 => Content::Request(reader.0),
+                    FREEING => Content::Freeing(reader.0),
                     error => Content::Refusal(error),
                 },
             }),
@@ -162,8 +169,8 @@ impl<'a> Command<'a> {
         })
     }
 
-    /// Whether an ensemble without space must still accept the command. Clients need sessions and
-    /// deletions in order to free space.
+    /// Whether an ensemble without space must still accept the command. Clients need sessions,
+    /// deletions and smaller values in order to free space.
     pub(crate) fn is_essential(&self) -> bool {
         match self {
             Command::Write(SessionWrite { content: Content::Request(request), .. }) => {

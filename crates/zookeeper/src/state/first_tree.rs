@@ -121,7 +121,7 @@ impl State {
             let path = reader.string()?;
             let data = reader.buffer()?;
             let acl = self.tree.share(reader.acl()?);
-            self.tree.restore(&path, Node::new(data, acl, Stored::decode(&mut reader)?))?;
+            self.tree.restore(&path, Node::new(&path, data, acl, Stored::decode(&mut reader)?))?;
         }
         Ok(())
     }

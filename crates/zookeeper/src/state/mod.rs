@@ -48,7 +48,11 @@ use crate::acl::{self, Caller};
 use crate::ensemble::Ensemble;
 use crate::tree::image::{Digest, Image};
 use crate::tree::{self, Lifetime, Node, Tree};
-use crate::wire::{Code, Malformed, Put, Reconfig, Request, Write};
+use crate::wire::{Code, Malformed, Operation, Put, Reconfig, Request, Write, acl_bytes};
+
+/// The memory of a session in the state and in the leader's countdown, with the first block of its
+/// list of ephemeral nodes.
+const SESSION_BYTES: u64 = 640;
 
 /// The state that every member builds by applying the log.
 #[derive(Debug)]
@@ -108,6 +112,8 @@ pub(crate) struct Effects {
     pub(crate) changes: Vec<Change>,
     /// The body of the reply.
     pub(crate) reply: Vec<u8>,
+    /// The error of the part at which a multi has failed. The multi itself then has no error.
+    pub(crate) failed_part: Option<Code>,
 }
 
 impl Session {
@@ -156,6 +162,39 @@ impl State {
         self.zxid
     }
 
+    /// Estimates the memory that the state takes, in bytes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.tree.totals().memory_bytes() + self.sessions.len() as u64 * SESSION_BYTES
+    }
+
+    /// Estimates whether `write` would free more memory than it adds, or add none. If not, an
+    /// ensemble without space spares its log the request. The estimate may be wrong, because the
+    /// state checks such a write again when it applies it.
+    pub(crate) fn is_likely_to_free(&self, write: &Write<'_>) -> bool {
+        let node_bytes = |path: &str| tree::NODE_BYTES as usize + path.len();
+        let data_bytes = |data: Option<&[u8]>| data.map_or(0, <[u8]>::len);
+        let present = |path: &str| self.tree.get(path).map(Node::data_bytes);
+        let (mut added, mut freed) = (0, 0);
+        if let Write::SetAcl { path, acl, .. } = write {
+            added = acl_bytes(acl);
+            freed = self.tree.get(path).map_or(0, |node| node.acl.encoded_bytes());
+        }
+        for operation in write.operations() {
+            match operation {
+                Operation::Create(new) => added += node_bytes(&new.path) + data_bytes(new.data),
+                Operation::Delete { path, .. } => {
+                    freed += present(path).map_or(0, |bytes| node_bytes(path) + bytes);
+                }
+                Operation::SetData { path, data, .. } => {
+                    added += data_bytes(*data);
+                    freed += present(path).unwrap_or(0);
+                }
+                Operation::Check { .. } => {}
+            }
+        }
+        added == 0 || added < freed
+    }
+
     /// Whether the first tree is complete, so that clients can be served.
     pub(crate) fn is_open(&self) -> bool {
         matches!(self.phase, Phase::Open { .. })
@@ -183,6 +222,7 @@ impl State {
     ) -> Result<Outcome, Malformed> {
         effects.changes.clear();
         effects.reply.clear();
+        effects.failed_part = None;
         let time_ms = time_ms.cast_signed();
         let Phase::Open { base } = self.phase else {
             let Command::Load { attempt, number, part } = command else {
@@ -312,11 +352,14 @@ impl State {
             _ => return Ok(Outcome::Nothing),
         }
         let request = match content {
-            Content::Request(request) => Request::decode(request)?,
+            Content::Request(request) | Content::Freeing(request) => Request::decode(request)?,
             Content::Refusal(error) => return Ok(Outcome::Written { owner, error }),
         };
         let Request::Write(request) = request else { return Err(Malformed) };
-        let transaction = Transaction::new(&mut self.tree, now, effects);
+        let mut transaction = Transaction::new(&mut self.tree, now, effects);
+        if let Content::Freeing(_) = content {
+            transaction.forbid_growth();
+        }
         let result = match request {
             Write::Single(operation) => transaction.single(&operation, session, caller),
             Write::Multi(operations) => transaction.multi(&operations, session, caller),

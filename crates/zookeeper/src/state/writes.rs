@@ -16,9 +16,13 @@
 //! After the failure, the changes are undone in reverse order: `/a/old` is put back, and `/a` gets
 //! its old data. Quotas and watches see only the changes that remain at the end, so a failed multi
 //! counts for no quota and fires no watch.
+//!
+//! An ensemble without space still takes the writes that free memory. Whether a write does so
+//! depends on the writes before it, so only applying it can tell. Such a write is carried out like
+//! any other, and is undone in the same way if the tree has grown.
 
 use std::borrow::Cow;
-use std::mem::replace;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use smol_str::SmolStr;
@@ -26,7 +30,7 @@ use smol_str::SmolStr;
 use super::{Effects, Moment};
 use crate::acl::{self, Acl, Caller};
 use crate::tree::quota::{self, Usage};
-use crate::tree::{self, Lifetime, Node, Stored, Tree};
+use crate::tree::{self, Data, Lifetime, Node, Stored, Tree};
 use crate::wire::{AclEntry, Code, Create, Operation, Put, op, put_failed_part};
 
 /// One step of a write.
@@ -45,7 +49,7 @@ pub(crate) struct Change {
 pub(crate) enum ChangeKind {
     Created { parent: Parent },
     Deleted { parent: Parent, node: Arc<Node> },
-    DataSet { data: Option<Box<[u8]>>, stored: Stored },
+    DataSet { data: Data, stored: Stored },
 }
 
 /// The parent of a created or deleted node, as it was before.
@@ -60,6 +64,10 @@ pub(super) struct Transaction<'a> {
     tree: &'a mut Tree,
     now: Moment,
     effects: &'a mut Effects,
+    /// The most memory that the tree may take afterwards, in bytes.
+    memory_bytes_max: u64,
+    /// The ACL to store for each that was asked for, so that equal ones are expanded only once.
+    resolved: BTreeMap<Vec<AclEntry>, Acl>,
 }
 
 impl<'a> Transaction<'a> {
@@ -68,7 +76,12 @@ impl<'a> Transaction<'a> {
         now: Moment,
         effects: &'a mut Effects,
     ) -> Transaction<'a> {
-        Transaction { tree, now, effects }
+        Transaction { tree, now, effects, memory_bytes_max: u64::MAX, resolved: BTreeMap::new() }
+    }
+
+    /// Makes the write fail with `QuotaExceeded` if the tree takes more memory after it.
+    pub(super) fn forbid_growth(&mut self) {
+        self.memory_bytes_max = self.tree.totals().memory_bytes();
     }
 
     /// Runs one operation that is not part of a multi.
@@ -79,8 +92,7 @@ impl<'a> Transaction<'a> {
         caller: &Caller<'_>,
     ) -> Result<(), Code> {
         self.run(operation, session, caller)?;
-        self.commit();
-        Ok(())
+        self.commit_if_it_fits()
     }
 
     /// Runs all operations or none. If an operation fails, the multi itself still succeeds, and the
@@ -106,6 +118,7 @@ impl<'a> Transaction<'a> {
         if let Some((failed, code)) = failure {
             self.undo();
             self.effects.reply.clear();
+            self.effects.failed_part = Some(code);
             for place in 0..operations.len() {
                 let error = match place.cmp(&failed) {
                     std::cmp::Ordering::Less => 0,
@@ -116,28 +129,28 @@ impl<'a> Transaction<'a> {
             }
         }
         self.effects.reply.put_end_of_parts();
-        self.commit();
-        Ok(())
+        self.commit_if_it_fits()
     }
 
     /// Replaces a node's ACL. As in ZooKeeper, this fires no watch.
     pub(super) fn set_acl(
-        self,
+        mut self,
         path: &str,
         requested: &[AclEntry],
         version: i32,
         caller: &Caller<'_>,
     ) -> Result<(), Code> {
         check_path(path)?;
-        let entries = caller.resolve(requested)?;
+        let acl = self.resolve(requested, caller)?;
         let node = self.permitted(path, acl::ADMIN, caller)?;
         let aversion = next_version(node.stored.aversion, version)?;
-        let acl = self.tree.share(entries);
-        self.tree.modify(path, |node| {
-            node.acl = acl;
-            node.stored.aversion = aversion;
-            self.effects.reply.put_stat(&node.stat());
-        });
+        let old = self.tree.set_acl(path, acl).expect("the node exists");
+        if !self.fits() {
+            self.tree.set_acl(path, old);
+            return Err(Code::QuotaExceeded);
+        }
+        let changed = self.tree.set_stored(path, |stored| stored.aversion = aversion);
+        self.effects.reply.put_stat(&changed.expect("the node exists").1.stat());
         Ok(())
     }
 
@@ -184,7 +197,7 @@ impl<'a> Transaction<'a> {
     ) -> Result<(), Code> {
         let (lifetime, naming) = mode_of(create, session, caller)?;
         let parent_path = parent_of(&create.path)?;
-        let entries = caller.resolve(&create.acl)?;
+        let acl = self.resolve(&create.acl, caller)?;
         let parent = self.permitted(parent_path, acl::CREATE, caller)?;
         let path = match naming {
             Naming::AsGiven => Cow::from(&*create.path),
@@ -200,9 +213,8 @@ impl<'a> Transaction<'a> {
         let usage = Usage::between(None, Some(create.data.map_or(0, <[u8]>::len)));
         self.check_quota(&path, usage, caller)?;
 
-        let acl = self.tree.share(entries);
         let stored = Stored::new(self.now.zxid, self.now.time_ms, lifetime);
-        let node = Node::new(create.data, Arc::clone(&acl), stored);
+        let node = Node::new(&path, create.data, acl.clone(), stored);
         self.effects.reply.put_string(&path);
         if create.operation != op::CREATE {
             self.effects.reply.put_stat(&node.stat());
@@ -253,28 +265,23 @@ impl<'a> Transaction<'a> {
     /// Returns the new Stat.
     fn replace_data(&mut self, path: &str, data: Option<&[u8]>, version: i32) -> crate::wire::Stat {
         let Moment { zxid: mzxid, time_ms: mtime } = self.now;
-        let replace = |node: &mut Node| {
-            let bytes = node.data_bytes();
-            let stored = node.stored;
-            node.stored = Stored { mzxid, mtime, version, ..stored };
-            let kind =
-                ChangeKind::DataSet { data: replace(&mut node.data, data.map(Box::from)), stored };
-            let usage = Usage::between(Some(bytes), Some(node.data_bytes()));
-            self.effects.changes.push(Change {
-                path: path.into(),
-                acl: Arc::clone(&node.acl),
-                kind,
-                usage,
-            });
-            node.stat()
-        };
-        self.tree.modify(path, replace).expect("the node exists")
+        let old = self.tree.set_data(path, data.map(Box::from)).expect("the node exists");
+        let change = |stored: &mut Stored| *stored = Stored { mzxid, mtime, version, ..*stored };
+        let (stored, node) = self.tree.set_stored(path, change).expect("the node exists");
+        let old_bytes = old.as_deref().map_or(0, <[u8]>::len);
+        self.effects.changes.push(Change {
+            path: path.into(),
+            acl: node.acl.clone(),
+            kind: ChangeKind::DataSet { data: old, stored },
+            usage: Usage::between(Some(old_bytes), Some(node.data_bytes())),
+        });
+        node.stat()
     }
 
     /// Removes an existing node without any check, and records the change.
     fn remove(&mut self, path: &str) {
         let node = self.tree.remove(path).expect("the node exists");
-        let acl = Arc::clone(&node.acl);
+        let acl = node.acl.clone();
         let usage = Usage::between(Some(node.data_bytes()), None);
         let kind = ChangeKind::Deleted { parent: self.update_parent(path, 0), node };
         self.effects.changes.push(Change { path: path.into(), acl, kind, usage });
@@ -283,15 +290,23 @@ impl<'a> Transaction<'a> {
     /// Updates the parent of `path` after a change of its children: sets its `pzxid`, and adds
     /// `created` to its count of created children. Returns the parent as it was before.
     fn update_parent(&mut self, path: &str, created: i32) -> Parent {
-        let note = |parent: &mut Node| {
-            let stored = parent.stored;
-            parent.stored.created = stored.created.wrapping_add(created);
-            parent.stored.pzxid = self.now.zxid;
-            Parent { acl: Arc::clone(&parent.acl), stored }
+        let note = |parent: &mut Stored| {
+            parent.created = parent.created.wrapping_add(created);
+            parent.pzxid = self.now.zxid;
         };
-        tree::parent_of(path)
-            .and_then(|parent| self.tree.modify(parent, note))
-            .expect("the parent exists")
+        let path = tree::parent_of(path).expect("the root is never created or deleted");
+        let (stored, parent) = self.tree.set_stored(path, note).expect("the parent exists");
+        Parent { acl: parent.acl.clone(), stored }
+    }
+
+    /// Returns the ACL to store when the caller asks for `requested`; see [`Caller::resolve`].
+    fn resolve(&mut self, requested: &[AclEntry], caller: &Caller<'_>) -> Result<Acl, Code> {
+        if let Some(acl) = self.resolved.get(requested) {
+            return Ok(acl.clone());
+        }
+        let acl = self.tree.share(caller.resolve(requested)?);
+        self.resolved.insert(requested.to_vec(), acl.clone());
+        Ok(acl)
     }
 
     /// Returns the node at `path`, if it exists and the caller has the `permission` on it.
@@ -304,8 +319,23 @@ impl<'a> Transaction<'a> {
         if caller.rules.enforces_quotas { quota::check(self.tree, path, usage) } else { Ok(()) }
     }
 
+    fn fits(&self) -> bool {
+        self.tree.totals().memory_bytes() <= self.memory_bytes_max
+    }
+
+    /// Commits the recorded changes, or undoes them if the tree takes more memory than it may.
+    fn commit_if_it_fits(mut self) -> Result<(), Code> {
+        if !self.fits() {
+            self.undo();
+            self.effects.reply.clear();
+            return Err(Code::QuotaExceeded);
+        }
+        self.commit();
+        Ok(())
+    }
+
     /// Adds the recorded changes to the quotas. A quota that this transaction has created is
-    /// initialised last, because counting its subtree already includes the other changes.
+    /// initialised last, because the usage of its subtree already includes the other changes.
     fn commit(self) {
         for Change { path, usage, .. } in &self.effects.changes {
             if *usage != Usage::default() {
@@ -324,7 +354,8 @@ impl<'a> Transaction<'a> {
         while let Some(Change { path, kind, .. }) = self.effects.changes.pop() {
             let parent = match kind {
                 ChangeKind::DataSet { data, stored } => {
-                    self.tree.modify(&path, |node| (node.data, node.stored) = (data, stored));
+                    self.tree.set_data(&path, data);
+                    self.tree.set_stored(&path, |changed| *changed = stored);
                     continue;
                 }
                 ChangeKind::Created { parent } => {
@@ -337,7 +368,7 @@ impl<'a> Transaction<'a> {
                 }
             };
             let path = tree::parent_of(&path).expect("the root is never created or deleted");
-            self.tree.modify(path, |node| node.stored = parent.stored);
+            self.tree.set_stored(path, |changed| *changed = parent.stored);
         }
     }
 }

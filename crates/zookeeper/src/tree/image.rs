@@ -72,13 +72,12 @@ impl Image {
             sink.block.put_i64(*id);
             sink.block.put_i32(*timeout_ms);
         }
-        // Number the distinct ACLs. Nodes with equal ACLs share one allocation, so comparing
-        // addresses is enough.
+        // Number the distinct ACLs.
         let mut numbers = BTreeMap::new();
         let mut acls = Vec::new();
         self.root.walk("", |_, node| {
-            numbers.entry(Arc::as_ptr(&node.acl)).or_insert_with(|| {
-                acls.push(Arc::clone(&node.acl));
+            numbers.entry(*node.acl.id()).or_insert_with(|| {
+                acls.push(node.acl.clone());
                 acls.len() as i64
             });
         });
@@ -86,13 +85,14 @@ impl Image {
         for (number, acl) in (1..).zip(&acls) {
             sink.block.put_i64(number);
             put_acl(&mut sink.block, acl);
+            sink.flush_if_full()?;
         }
         self.root.try_walk("", |path, node| {
             sink.block.put_string(path);
             sink.block.put_buffer(node.data.as_deref());
-            sink.block.put_i64(numbers[&Arc::as_ptr(&node.acl)]);
+            sink.block.put_i64(numbers[node.acl.id()]);
             node.stored.encode(&mut sink.block);
-            if sink.block.len() < BLOCK_BYTES { Ok(()) } else { sink.flush() }
+            sink.flush_if_full()
         })?;
         sink.block.put_string("/");
         sink.seal()?;
@@ -120,7 +120,7 @@ pub(crate) fn read(input: &mut dyn Read) -> io::Result<Loaded> {
     // ZooKeeper writes the table of ACLs first and does not stop writes, so a node can refer to an
     // ACL that the table lacks. Such a node gets an empty ACL until the replay of the log sets the
     // right one.
-    let unknown = Acl::default();
+    let unknown = Acl::new(Vec::new());
     let mut restore = |reader: &mut Reader<'_>| {
         let path = reader.string()?;
         if path == "/" {
@@ -129,7 +129,7 @@ pub(crate) fn read(input: &mut dyn Read) -> io::Result<Loaded> {
         let data = reader.buffer()?;
         let acl = acls.get(&reader.i64()?).unwrap_or(&unknown);
         let stored = Stored::decode(reader)?;
-        Ok(Some(tree.restore(&path, Node::new(data, Arc::clone(acl), stored))))
+        Ok(Some(tree.restore(&path, Node::new(&path, data, acl.clone(), stored))))
     };
     while let Some(restored) = source.record(&mut restore)? {
         restored?;
@@ -153,6 +153,10 @@ struct Sink<'a> {
 }
 
 impl Sink<'_> {
+    fn flush_if_full(&mut self) -> io::Result<()> {
+        if self.block.len() < BLOCK_BYTES { Ok(()) } else { self.flush() }
+    }
+
     fn flush(&mut self) -> io::Result<()> {
         self.adler.write(&self.block);
         self.out.write_all(&self.block)?;

@@ -5,21 +5,23 @@
 //! path that a view still shares, and changes the others in place. For example, the first write to
 //! `/a/b` during a snapshot copies `/`, `/a` and `/a/b`, while `/c` stays shared.
 //!
-//! Invariant: the totals and the two indexes describe exactly the nodes in the tree. Only
-//! [`Tree::insert`], [`Tree::remove`] and [`Tree::modify`] change nodes, and each of them updates
-//! the totals and the indexes.
+//! Invariant: the totals, the indexes and the sums in each parent describe exactly the nodes in the
+//! tree. Only the methods of [`Tree`] change nodes, and each of them updates all three. None walks
+//! through nodes that it does not change, except for the ancestors.
 
 pub(crate) mod image;
 mod node;
 pub(crate) mod quota;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub(crate) use node::{Lifetime, Node, Stored, TTL_MS_MAX};
+pub(crate) use node::{Data, Lifetime, Node, Stored, TTL_MS_MAX};
+use quota::Usage;
 use smol_str::SmolStr;
 
-use crate::acl::{self, Acl};
+use crate::acl::{self, Acl, AclId};
 use crate::wire::{AclEntry, Malformed};
 
 /// The path of the node whose data is the text of the ensemble.
@@ -29,22 +31,19 @@ pub(crate) const CONFIG: &str = "/zookeeper/config";
 pub(crate) const BUILT_IN: [&str; 4] = ["/", "/zookeeper", quota::ROOT, CONFIG];
 
 /// The measured memory of a node, without its path and data.
-const NODE_BYTES: u64 = 192;
+pub(crate) const NODE_BYTES: u64 = 208;
 
-/// The smallest size at which the table of ACLs is swept for those that no node uses. The next
-/// sweep happens when the table has doubled, so sweeping takes constant time per new ACL on
-/// average.
-const ACLS_SWEPT_MIN: usize = 64;
+/// What a node takes in addition once it has a child: the first block of its map of children.
+const PARENT_BYTES: u64 = 448;
+
+/// What a node takes in addition, besides a copy of its path, if the server may delete it.
+const LISTED_BYTES: u64 = 80;
 
 /// All nodes, with indexes that answer common questions without a walk of the tree.
 #[derive(Debug)]
 pub(crate) struct Tree {
     root: Arc<Node>,
     index: Index,
-    /// One shared copy of each distinct ACL. A million nodes usually have only a handful.
-    acls: BTreeSet<Acl>,
-    /// The size of `acls` at which unused ACLs are dropped next.
-    acls_swept_at: usize,
 }
 
 /// The totals and the lists of paths that are derived from the nodes.
@@ -55,6 +54,9 @@ struct Index {
     ephemerals: BTreeMap<i64, BTreeSet<SmolStr>>,
     /// The paths of containers and of nodes with a TTL, which the leader deletes when they are due.
     collectable: BTreeSet<SmolStr>,
+    /// One shared copy of each distinct ACL, with the number of nodes that have it. A million nodes
+    /// usually have only a handful.
+    acls: BTreeMap<AclId, (Acl, u64)>,
 }
 
 /// Sums over all nodes.
@@ -66,30 +68,43 @@ pub(crate) struct Totals {
     /// ZooKeeper's digest of the tree: the sum of each node's CRC-32. Members compare the digest
     /// after every command.
     pub(crate) digest: u64,
+    /// The estimated memory of the ACLs, the maps of children and the lists of paths, in bytes.
+    other_bytes: u64,
 }
 
 impl Totals {
-    /// Estimates the memory that the nodes take, in bytes.
+    /// Estimates the memory that the tree takes, in bytes. Members with equal trees get the same
+    /// number, whatever their history and their machine, so a command's result may depend on it.
     pub(crate) fn memory_bytes(self) -> u64 {
-        self.bytes + self.nodes * NODE_BYTES
+        self.bytes + self.nodes * NODE_BYTES + self.other_bytes
     }
 
     fn add(&mut self, path: &str, node: &Node) {
         self.nodes += 1;
         self.bytes += (path.len() + node.data_bytes()) as u64;
         self.digest = self.digest.wrapping_add(node.digest(path));
+        self.other_bytes += other_bytes_of(path, node);
     }
 
     fn subtract(&mut self, path: &str, node: &Node) {
         self.nodes -= 1;
         self.bytes -= (path.len() + node.data_bytes()) as u64;
         self.digest = self.digest.wrapping_sub(node.digest(path));
+        self.other_bytes -= other_bytes_of(path, node);
     }
+}
+
+/// The memory of a node's map of children and of its place in a list of paths, in bytes.
+fn other_bytes_of(path: &str, node: &Node) -> u64 {
+    let is_listed = node.stored.lifetime() != Lifetime::Persistent;
+    let listed = if is_listed { LISTED_BYTES + path.len() as u64 } else { 0 };
+    listed + if node.child_count() > 0 { PARENT_BYTES } else { 0 }
 }
 
 impl Index {
     fn add(&mut self, path: &str, node: &Node) {
         self.totals.add(path, node);
+        self.add_acl(&node.acl);
         match node.stored.lifetime() {
             Lifetime::Persistent => false,
             Lifetime::Ephemeral(owner) => {
@@ -101,6 +116,7 @@ impl Index {
 
     fn subtract(&mut self, path: &str, node: &Node) {
         self.totals.subtract(path, node);
+        self.subtract_acl(&node.acl);
         self.collectable.remove(path);
         if let Some(paths) = self.ephemerals.get_mut(&node.stored.owner) {
             paths.remove(path);
@@ -109,16 +125,36 @@ impl Index {
             }
         }
     }
+
+    /// Counts one more node with this ACL. The first one adds the ACL's memory.
+    fn add_acl(&mut self, acl: &Acl) {
+        let (_, nodes) = self.acls.entry(*acl.id()).or_insert_with(|| {
+            self.totals.other_bytes += acl.memory_bytes() as u64;
+            (acl.clone(), 0)
+        });
+        *nodes += 1;
+    }
+
+    fn subtract_acl(&mut self, acl: &Acl) {
+        let Entry::Occupied(mut known) = self.acls.entry(*acl.id()) else {
+            panic!("the table has the ACL of each node");
+        };
+        known.get_mut().1 -= 1;
+        if known.get().1 == 0 {
+            known.remove();
+            self.totals.other_bytes -= acl.memory_bytes() as u64;
+        }
+    }
 }
 
 impl Tree {
     /// A tree with nothing but an empty root, to be filled by [`Tree::restore`].
     pub(crate) fn bare() -> Tree {
-        let acl = Arc::new(acl::for_anyone(acl::ALL));
-        let root = Node::new(Some(b""), Arc::clone(&acl), Stored::default());
+        let acl = Acl::new(acl::for_anyone(acl::ALL));
+        let root = Node::new("", Some(b""), acl, Stored::default());
         let mut index = Index::default();
         index.add("", &root);
-        Tree { root: Arc::new(root), index, acls: [acl].into(), acls_swept_at: ACLS_SWEPT_MIN }
+        Tree { root: Arc::new(root), index }
     }
 
     /// Adds those of the [built-in nodes](BUILT_IN) that are missing.
@@ -129,7 +165,7 @@ impl Tree {
             let acl = self.share(acl::for_anyone(permissions));
             self.insert(
                 path,
-                Arc::new(Node::new(Some(b""), acl, Stored { aversion, ..Stored::default() })),
+                Arc::new(Node::new(path, Some(b""), acl, Stored { aversion, ..Stored::default() })),
             );
         }
     }
@@ -143,11 +179,9 @@ impl Tree {
         if node.stored.owner != 0 {
             return Err(Malformed);
         }
-        self.modify(path, |root| {
-            root.data = node.data.clone();
-            root.acl = node.acl.clone();
-            root.stored = node.stored;
-        });
+        self.set_data(path, node.data.clone());
+        self.set_acl(path, node.acl.clone());
+        self.set_stored(path, |stored| *stored = node.stored);
         Ok(())
     }
 
@@ -174,12 +208,18 @@ impl Tree {
         &self.index.collectable
     }
 
-    /// Adds a leaf. Returns false if the path is taken, or has no parent.
+    /// Adds a leaf that was created for `path`. Returns false if the path is taken, or has no
+    /// parent.
     pub(crate) fn insert(&mut self, path: &str, node: Arc<Node>) -> bool {
         let Some((parent, name)) = split(path) else { return false };
-        let parent = find_mut(&mut self.root, parent).filter(|parent| parent.child(name).is_none());
-        let Some(parent) = parent else { return false };
+        if self.get(parent).is_none_or(|parent| parent.child(name).is_some()) {
+            return false;
+        }
         self.index.add(path, &node);
+        let parent = find_mut(&mut self.root, parent, node.usage()).expect("the parent exists");
+        if parent.child_count() == 0 {
+            self.index.totals.other_bytes += PARENT_BYTES;
+        }
         parent.attach(name, node);
         true
     }
@@ -187,38 +227,66 @@ impl Tree {
     /// Removes a node, and all below it.
     pub(crate) fn remove(&mut self, path: &str) -> Option<Arc<Node>> {
         let (parent, name) = split(path)?;
-        let node = find_mut(&mut self.root, parent)?.detach(name)?;
+        let change = self.get(path)?.usage().negated();
+        let parent = find_mut(&mut self.root, parent, change)?;
+        let node = parent.detach(name)?;
+        if parent.child_count() == 0 {
+            self.index.totals.other_bytes -= PARENT_BYTES;
+        }
         node.walk(path, |path, node| self.index.subtract(path, node));
         Some(node)
     }
 
-    /// Lets `change` alter a node's data, ACL or Stat; returns `None` if the node does not exist.
-    /// `change` must not alter the node's lifetime, because only the totals are updated.
-    pub(crate) fn modify<T>(
+    /// Replaces a node's data. Returns the old data, or `None` if the node does not exist.
+    pub(crate) fn set_data(&mut self, path: &str, data: Data) -> Option<Data> {
+        let bytes = data.as_deref().map_or(0, <[u8]>::len);
+        let change = Usage::between(Some(self.get(path)?.data_bytes()), Some(bytes));
+        self.modify(path, change, |node| node.replace_data(path, data)).map(|(old, _)| old)
+    }
+
+    /// Replaces a node's ACL. Returns the old ACL, or `None` if the node does not exist.
+    pub(crate) fn set_acl(&mut self, path: &str, acl: Acl) -> Option<Acl> {
+        let replace = |node: &mut Node| std::mem::replace(&mut node.acl, acl.clone());
+        let (old, _) = self.modify(path, Usage::default(), replace)?;
+        self.index.add_acl(&acl);
+        self.index.subtract_acl(&old);
+        Some(old)
+    }
+
+    /// Lets `change` alter the stored part of a node's Stat, except for the node's lifetime.
+    /// Returns that part as it was, and the node; `None` if the node does not exist.
+    pub(crate) fn set_stored(
         &mut self,
         path: &str,
+        change: impl FnOnce(&mut Stored),
+    ) -> Option<(Stored, &Node)> {
+        self.modify(path, Usage::default(), |node| {
+            let old = node.stored;
+            change(&mut node.stored);
+            old
+        })
+    }
+
+    /// Returns the ACL with these entries, which is the shared copy if a node has it already.
+    pub(crate) fn share(&self, entries: Vec<AclEntry>) -> Acl {
+        let acl = Acl::new(entries);
+        self.index.acls.get(acl.id()).map_or(acl, |(known, _)| known.clone())
+    }
+
+    /// Lets `change` alter a node, and updates the totals. Returns the result and the node. `usage`
+    /// is as in [`find_mut`].
+    fn modify<T>(
+        &mut self,
+        path: &str,
+        usage: Usage,
         change: impl FnOnce(&mut Node) -> T,
-    ) -> Option<T> {
+    ) -> Option<(T, &Node)> {
         let path = if path == "/" { "" } else { path };
-        let node = find_mut(&mut self.root, path)?;
+        let node = find_mut(&mut self.root, path, usage)?;
         self.index.totals.subtract(path, node);
         let result = change(node);
         self.index.totals.add(path, node);
-        Some(result)
-    }
-
-    /// Returns the shared copy of the ACL with these entries, and creates it if there is none.
-    pub(crate) fn share(&mut self, entries: Vec<AclEntry>) -> Acl {
-        if let Some(known) = self.acls.get(&entries) {
-            return Arc::clone(known);
-        }
-        if self.acls.len() >= self.acls_swept_at {
-            self.acls.retain(|acl| Arc::strong_count(acl) > 1);
-            self.acls_swept_at = ACLS_SWEPT_MIN.max(2 * self.acls.len());
-        }
-        let acl = Arc::new(entries);
-        self.acls.insert(Arc::clone(&acl));
-        acl
+        Some((result, node))
     }
 }
 
@@ -248,9 +316,11 @@ fn split(path: &str) -> Option<(&str, &str)> {
     path.rsplit_once('/').filter(|(parent, name)| *parent != "/" && !name.is_empty())
 }
 
-/// Returns a node for writing, after copying each node on its path that a view shares.
-fn find_mut<'a>(root: &'a mut Arc<Node>, path: &str) -> Option<&'a mut Node> {
-    names(path)?.try_fold(Arc::make_mut(root), Node::child_mut)
+/// Returns a node for writing, after copying each node on its path that a view shares. `change` is
+/// by how much the caller is about to change the usage of the node's subtree. It is added to the
+/// ancestors on the way down, so it must be zero unless the node is known to exist.
+fn find_mut<'a>(root: &'a mut Arc<Node>, path: &str, change: Usage) -> Option<&'a mut Node> {
+    names(path)?.try_fold(Arc::make_mut(root), |node, name| node.child_mut(name, change))
 }
 
 #[cfg(test)]
@@ -259,7 +329,10 @@ mod tests {
 
     fn add(tree: &mut Tree, path: &str, lifetime: Lifetime) -> bool {
         let acl = tree.share(acl::for_anyone(acl::ALL));
-        tree.insert(path, Arc::new(Node::new(Some(b"data"), acl, Stored::new(1, 2, lifetime))))
+        tree.insert(
+            path,
+            Arc::new(Node::new(path, Some(b"data"), acl, Stored::new(1, 2, lifetime))),
+        )
     }
 
     #[test]
@@ -270,7 +343,7 @@ mod tests {
                 && add(&mut tree, "/a/b", Lifetime::Persistent)
         );
         let view = Arc::clone(tree.root());
-        tree.modify("/a/b", |node| node.data = None);
+        tree.set_data("/a/b", None);
         assert!(add(&mut tree, "/a/c", Lifetime::Persistent));
         let mut seen = Vec::new();
         view.walk("", |path, node| seen.push(format!("{path}={}", node.data_bytes())));
@@ -299,7 +372,8 @@ mod tests {
 
     #[test]
     fn a_very_deep_tree_is_walked_and_freed_without_recursion() {
-        let leaf = || Node::new(None, Acl::default(), Stored::default());
+        let acl = Acl::new(Vec::new());
+        let leaf = || Node::new("", None, acl.clone(), Stored::default());
         let mut root = leaf();
         for _ in 0..200_000 {
             let child = std::mem::replace(&mut root, leaf());
@@ -313,7 +387,9 @@ mod tests {
     #[test]
     fn unused_acls_are_dropped() {
         let mut tree = Tree::bare();
-        (0..10_000).for_each(|permissions| drop(tree.share(acl::for_anyone(permissions))));
-        assert!(tree.acls.len() <= ACLS_SWEPT_MIN);
+        for permissions in 0..10_000 {
+            tree.set_acl("/", tree.share(acl::for_anyone(permissions)));
+        }
+        assert_eq!(tree.index.acls.len(), 1);
     }
 }

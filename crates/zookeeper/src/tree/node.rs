@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::BufMut;
 use smol_str::SmolStr;
 
+use super::quota::Usage;
 use crate::acl::Acl;
 use crate::wire::{Malformed, Reader, Stat};
 
@@ -18,17 +19,31 @@ const TTL_MARK: i64 = -1 << 56;
 /// The value of [`Stored::owner`] for a container.
 const CONTAINER_MARK: i64 = i64::MIN;
 
-type Children = BTreeMap<SmolStr, Arc<Node>>;
+/// A node's data. `None` is null, which clients can tell from empty data.
+pub(crate) type Data = Option<Box<[u8]>>;
+
+/// The children of a node, with sums that spare requests a walk through them.
+#[derive(Clone, Debug, Default)]
+struct Children {
+    by_name: BTreeMap<SmolStr, Arc<Node>>,
+    /// The bytes of all names in `by_name`.
+    name_bytes: usize,
+    /// The children and all nodes below them.
+    usage: Usage,
+}
 
 /// A node. Cloning it copies its data and the list of its children, but no child.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
-    /// The node's data; `None` is null, which clients can tell from empty data. The bytes are
-    /// copied from the command, because a slice would keep a whole buffer of the log alive.
-    pub(crate) data: Option<Box<[u8]>>,
+    /// The node's data. The bytes are copied from the command, because a slice would keep a whole
+    /// buffer of the log alive.
+    pub(crate) data: Data,
     pub(crate) acl: Acl,
     pub(crate) stored: Stored,
-    /// The children by name. The map is boxed to keep leaves small, because most nodes are leaves.
+    /// The CRC-32 of the path and the data. Each new child changes its parent's Stat, and so its
+    /// digest, which must not cost a pass over the parent's data.
+    checksum: u32,
+    /// The children, which are boxed to keep leaves small, because most nodes are leaves.
     children: Option<Box<Children>>,
 }
 
@@ -63,8 +78,16 @@ pub(crate) enum Lifetime {
 }
 
 impl Node {
-    pub(crate) fn new(data: Option<&[u8]>, acl: Acl, stored: Stored) -> Node {
-        Node { data: data.map(Box::from), acl, stored, children: None }
+    /// Creates a leaf that belongs at `path`, which is empty for the root.
+    pub(crate) fn new(path: &str, data: Option<&[u8]>, acl: Acl, stored: Stored) -> Node {
+        let checksum = checksum_of(path, data);
+        Node { data: data.map(Box::from), acl, stored, checksum, children: None }
+    }
+
+    /// Replaces the data of this node, which is at `path`, and returns the old data.
+    pub(super) fn replace_data(&mut self, path: &str, data: Data) -> Data {
+        self.checksum = checksum_of(path, data.as_deref());
+        std::mem::replace(&mut self.data, data)
     }
 
     pub(crate) fn data_bytes(&self) -> usize {
@@ -72,12 +95,23 @@ impl Node {
     }
 
     pub(crate) fn child_count(&self) -> usize {
-        self.children.as_deref().map_or(0, BTreeMap::len)
+        self.children.as_deref().map_or(0, |children| children.by_name.len())
+    }
+
+    /// The bytes of the names of all children.
+    pub(crate) fn child_name_bytes(&self) -> usize {
+        self.children.as_deref().map_or(0, |children| children.name_bytes)
+    }
+
+    /// The number of nodes in this node's subtree, including itself, and the bytes of their data.
+    pub(crate) fn usage(&self) -> Usage {
+        let below = self.children.as_deref().map_or(Usage::default(), |children| children.usage);
+        below.plus(Usage::between(None, Some(self.data_bytes())))
     }
 
     /// The children, ordered by name.
     pub(crate) fn children(&self) -> impl Iterator<Item = (&SmolStr, &Arc<Node>)> {
-        self.children.iter().flat_map(|children| children.iter())
+        self.children.iter().flat_map(|children| children.by_name.iter())
     }
 
     /// Returns the names of the children in order, starting at the name `first`.
@@ -85,27 +119,38 @@ impl Node {
         let range = (Bound::Included(first), Bound::Unbounded);
         self.children
             .iter()
-            .flat_map(move |children| children.range::<str, _>(range))
+            .flat_map(move |children| children.by_name.range::<str, _>(range))
             .map(|(name, _)| name)
     }
 
     pub(crate) fn child(&self, name: &str) -> Option<&Node> {
-        self.children.as_ref()?.get(name).map(|child| &**child)
+        self.children.as_ref()?.by_name.get(name).map(|child| &**child)
     }
 
-    /// Returns a child for writing, after copying the child if a view shares it.
-    pub(super) fn child_mut(&mut self, name: &str) -> Option<&mut Node> {
-        self.children.as_mut()?.get_mut(name).map(Arc::make_mut)
+    /// Returns a child for writing, after copying the child if a view shares it. `change` is by how
+    /// much the caller is about to change the usage of the child's subtree.
+    pub(super) fn child_mut(&mut self, name: &str, change: Usage) -> Option<&mut Node> {
+        let children = self.children.as_deref_mut()?;
+        let child = children.by_name.get_mut(name)?;
+        children.usage = children.usage.plus(change);
+        Some(Arc::make_mut(child))
     }
 
+    /// Adds a child under a name that is not taken.
     pub(super) fn attach(&mut self, name: &str, child: Arc<Node>) {
-        self.children.get_or_insert_default().insert(name.into(), child);
+        let children = self.children.get_or_insert_default();
+        children.name_bytes += name.len();
+        children.usage = children.usage.plus(child.usage());
+        children.by_name.insert(name.into(), child);
     }
 
     pub(super) fn detach(&mut self, name: &str) -> Option<Arc<Node>> {
-        let child = self.children.as_mut()?.remove(name);
-        self.children.take_if(|children| children.is_empty());
-        child
+        let children = self.children.as_deref_mut()?;
+        let child = children.by_name.remove(name)?;
+        children.name_bytes -= name.len();
+        children.usage = children.usage.plus(child.usage().negated());
+        self.children.take_if(|children| children.by_name.is_empty());
+        Some(child)
     }
 
     /// Returns the node's Stat as clients see it.
@@ -151,9 +196,7 @@ impl Node {
             .into_iter()
             .for_each(|number| out.put_i32(number));
         out.put_i64(stored.owner);
-        let mut crc = crc32fast::Hasher::new();
-        crc.update(if path == "/" { b"" } else { path.as_bytes() });
-        crc.update(self.data.as_deref().unwrap_or_default());
+        let mut crc = crc32fast::Hasher::new_with_initial(self.checksum);
         crc.update(&fields);
         crc.finalize().into()
     }
@@ -194,13 +237,21 @@ impl Node {
     }
 }
 
+/// Returns the CRC-32 of the part of a node's digest that precedes its Stat.
+fn checksum_of(path: &str, data: Option<&[u8]>) -> u32 {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(if path == "/" { b"" } else { path.as_bytes() });
+    crc.update(data.unwrap_or_default());
+    crc.finalize()
+}
+
 /// Frees a subtree level by level. The default would recurse, and overflow the stack.
 impl Drop for Node {
     fn drop(&mut self) {
         let mut orphans: Vec<Children> =
             self.children.take().map(|boxed| *boxed).into_iter().collect();
         while let Some(children) = orphans.pop() {
-            let unshared = children.into_values().filter_map(Arc::into_inner);
+            let unshared = children.by_name.into_values().filter_map(Arc::into_inner);
             orphans
                 .extend(unshared.filter_map(|mut child| child.children.take()).map(|boxed| *boxed));
         }

@@ -17,6 +17,10 @@ const LIMITS: &str = "zookeeper_limits";
 /// The name of the node that holds a quota's present usage.
 const USAGE: &str = "zookeeper_stats";
 
+/// How much of the data of those two nodes is parsed, which happens for every write below their
+/// quota. The longest text that ZooKeeper writes has half as many bytes.
+const TEXT_BYTES_MAX: usize = 256;
+
 /// A number of nodes and of bytes of their data, or a change of both.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Usage {
@@ -38,7 +42,11 @@ impl Usage {
         Usage { count: field(node, "count"), bytes: field(node, "bytes") }
     }
 
-    fn plus(self, change: Usage) -> Usage {
+    pub(super) fn negated(self) -> Usage {
+        Usage { count: -self.count, bytes: -self.bytes }
+    }
+
+    pub(super) fn plus(self, change: Usage) -> Usage {
         let count = self.count.saturating_add(change.count);
         Usage { count, bytes: self.bytes.saturating_add(change.bytes) }
     }
@@ -67,16 +75,13 @@ pub(crate) fn count(tree: &mut Tree, path: &str, change: Usage) {
     }
 }
 
-/// Initialises a quota's usage by counting its whole subtree, if `path` is the quota's node
+/// Initialises a quota's usage with that of its subtree, if `path` is the quota's node
 /// `zookeeper_stats`. Does nothing for any other path.
 pub(crate) fn start(tree: &mut Tree, path: &str) {
     let limited =
         path.strip_prefix(ROOT).and_then(|rest| rest.strip_suffix(USAGE)?.strip_suffix('/'));
     let Some(limited) = limited else { return };
-    let mut usage = Usage::default();
-    if let Some(top) = tree.get(limited) {
-        top.walk("", |_, node| usage = usage.plus(Usage::between(None, Some(node.data_bytes()))));
-    }
+    let usage = tree.get(limited).map_or(Usage::default(), Node::usage);
     write(tree, limited, usage);
 }
 
@@ -109,15 +114,14 @@ fn nearest<'t, 'p>(tree: &'t Tree, path: &'p str) -> Option<(&'p str, &'t Node)>
 /// Stores the usage of the subtree `limited` in its quota.
 fn write(tree: &mut Tree, limited: &str, Usage { count, bytes }: Usage) {
     let text = format!("count={count},bytes={bytes}");
-    tree.modify(&format!("{ROOT}{limited}/{USAGE}"), |node| {
-        node.data = Some(text.as_bytes().into())
-    });
+    tree.set_data(&format!("{ROOT}{limited}/{USAGE}"), Some(text.as_bytes().into()));
 }
 
 /// Parses the number called `name` from a node's data, such as
 /// `count=-1,bytes=-1=;countHardLimit=3`. Returns -1 if the number is missing.
 fn field(node: &Node, name: &str) -> i64 {
-    let text = std::str::from_utf8(node.data.as_deref().unwrap_or_default()).unwrap_or_default();
+    let data = node.data.as_deref().unwrap_or_default();
+    let text = std::str::from_utf8(&data[..data.len().min(TEXT_BYTES_MAX)]).unwrap_or_default();
     let mut values =
         text.split([',', ';']).filter_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
     values.next().and_then(|value| value.trim_end_matches('=').parse().ok()).unwrap_or(-1)

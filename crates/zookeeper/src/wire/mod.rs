@@ -93,6 +93,39 @@ pub enum Code {
     QuotaExceeded = -125,
 }
 
+impl Code {
+    /// Returns the code with this number, if there is one.
+    pub(crate) fn of(number: i32) -> Option<Code> {
+        use Code::*;
+        let all = [
+            RuntimeInconsistency,
+            MarshallingError,
+            Unimplemented,
+            BadArguments,
+            NewConfigNoQuorum,
+            NoNode,
+            NoAuth,
+            BadVersion,
+            NoChildrenForEphemerals,
+            NodeExists,
+            NotEmpty,
+            InvalidAcl,
+            AuthFailed,
+            NotReadOnly,
+            NoWatcher,
+            ReconfigDisabled,
+            AuthenticationRequired,
+            QuotaExceeded,
+        ];
+        all.into_iter().find(|code| *code as i32 == number)
+    }
+
+    /// Whether the code means that the client has no access.
+    pub(crate) fn is_denial(self) -> bool {
+        matches!(self, Code::NoAuth | Code::AuthFailed | Code::AuthenticationRequired)
+    }
+}
+
 /// What a client learns about a node besides its data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stat {
@@ -235,7 +268,7 @@ pub trait Put: BufMut {
     /// Appends the length of a buffer or a list.
     ///
     /// # Panics
-    /// If the length exceeds an `i32`, which the limit on frames rules out.
+    /// If the length exceeds an `i32`, which the limits on requests and replies rule out.
     fn put_length(&mut self, length: usize) {
         self.put_i32(i32::try_from(length).expect("no field is larger than a frame"));
     }
@@ -282,6 +315,11 @@ pub trait Put: BufMut {
 }
 
 impl<T: BufMut> Put for T {}
+
+/// Returns the size of what [`put_acl`] appends, in bytes.
+pub(crate) fn acl_bytes(acl: &[AclEntry]) -> usize {
+    4 + acl.iter().map(|entry| 12 + entry.scheme.len() + entry.id.len()).sum::<usize>()
+}
 
 pub(crate) fn put_acl(out: &mut impl BufMut, acl: &[AclEntry]) {
     out.put_length(acl.len());

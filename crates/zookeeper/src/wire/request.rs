@@ -161,17 +161,31 @@ impl<'a> Write<'a> {
         }))
     }
 
+    /// The operations of a multi, or the single one; empty for any other write.
+    pub(crate) fn operations(&self) -> &[Operation<'a>] {
+        match self {
+            Write::Single(operation) => std::slice::from_ref(operation),
+            Write::Multi(operations) => operations,
+            Write::SetAcl { .. } | Write::Reconfig(_) | Write::CloseSession => &[],
+        }
+    }
+
+    /// The ACLs that the write asks for.
+    pub(crate) fn acls(&self) -> impl Iterator<Item = &[AclEntry]> {
+        let set = if let Write::SetAcl { acl, .. } = self { Some(&acl[..]) } else { None };
+        let created = self.operations().iter().filter_map(|operation| match operation {
+            Operation::Create(create) => Some(&create.acl[..]),
+            _ => None,
+        });
+        created.chain(set)
+    }
+
     /// Whether the write stores no client's data, so that an ensemble without space can accept it.
     pub(crate) fn only_removes(&self) -> bool {
         let removes = |operation: &Operation<'_>| {
             matches!(operation, Operation::Delete { .. } | Operation::Check { .. })
         };
-        match self {
-            Write::Single(operation) => removes(operation),
-            Write::Multi(operations) => operations.iter().all(removes),
-            Write::SetAcl { .. } => false,
-            Write::Reconfig(_) | Write::CloseSession => true,
-        }
+        !matches!(self, Write::SetAcl { .. }) && self.operations().iter().all(removes)
     }
 }
 
