@@ -10,6 +10,8 @@
 //! Invariants:
 //! 1. A newcomer accepts one admission, and only one that names its own ticket.
 //! 2. A member accepts nothing here: it only sends its list.
+//! 3. An admission has the list of members, under its HMAC. The list that a member sends to any
+//!    visitor proves nothing, so a newcomer never starts from that one.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -19,7 +21,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use jangada_raft::NodeId;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -27,7 +28,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::join::{self, Challenge, Greeting, MemberList, NEWCOMER_MAGIC, host_port};
+use crate::join::{
+    self, Challenge, Greeting, MemberList, NEWCOMER_MAGIC, RESPONSE_BYTES_MAX, host_port,
+};
 use crate::security::{Duplex, PeerListener, Security};
 
 /// The version of the request and the response, which is their first word.
@@ -43,8 +46,9 @@ const VISITORS_MAX: usize = 64;
 /// How long the listener waits after an error, which is usually a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The words of a request: version, two of the visitor's nonce, ticket, cluster and member.
-const REQUEST_WORDS: usize = 6;
+/// The words of a request: version, two of the visitor's nonce, ticket, and the length of the list
+/// of members that follows them.
+const REQUEST_WORDS: usize = 5;
 
 /// The words of a response: version, ticket, declaration and flags.
 const RESPONSE_WORDS: usize = 4;
@@ -64,14 +68,13 @@ pub struct Newcomer {
 }
 
 /// The identity that a leader gives to one newcomer.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Admission {
     /// The newcomer's [ticket](Newcomer::ticket).
     pub ticket: u64,
-    /// The cluster ID.
-    pub cluster: u64,
-    /// The ID of a learner that no other process has had.
-    pub member: NodeId,
+    /// The cluster as the leader knows it. Its [`member`](MemberList::member) is the newcomer: a
+    /// learner whose ID no other process has had.
+    pub members: MemberList,
 }
 
 /// Who listens at a peer address.
@@ -111,7 +114,7 @@ impl Credentials {
     pub fn visit(
         &self,
         address: &str,
-        admission: Option<Admission>,
+        admission: Option<&Admission>,
         timeout: Duration,
     ) -> io::Result<Occupant> {
         let mut stream = join::open(address, Some(&*self.security), timeout)?;
@@ -120,18 +123,18 @@ impl Credentials {
             Greeting::Newcomer(challenge) => challenge,
         };
         let [first, second] = words_of(&random()?);
-        let [ticket, cluster, member] = admission
-            .map_or([0; 3], |admission| [admission.ticket, admission.cluster, admission.member.0]);
+        let ticket = admission.map_or(0, |admission| admission.ticket);
+        let list = admission.map(|admission| admission.members.encode()).unwrap_or_default();
         let mut said = transcript(address, &challenge);
-        stream
-            .write_all(&self.sign(&mut said, [VERSION, first, second, ticket, cluster, member]))?;
+        let words = [VERSION, first, second, ticket, list.len() as u64];
+        stream.write_all(&self.sign(&mut said, words, &list))?;
         stream.flush()?;
         let mut response = [0; 8 * RESPONSE_WORDS + TAG_BYTES];
         stream.read_exact(&mut response).map_err(|error| match error.kind() {
             ErrorKind::UnexpectedEof => unproven(),
             _ => error,
         })?;
-        let [_, ticket, declaration, flags] =
+        let ([_, ticket, declaration, flags], _) =
             self.verify(&mut said, &response).ok_or_else(unproven)?;
         Ok(Occupant::Newcomer(Newcomer { ticket, declaration, has_old_data: flags & 1 == 1 }))
     }
@@ -161,19 +164,25 @@ impl Credentials {
         Ok(admission)
     }
 
-    /// Encodes a message with its tag, and adds it to what was `said`.
-    fn sign<const N: usize>(&self, said: &mut Vec<u8>, words: [u64; N]) -> Vec<u8> {
-        let body = words.map(u64::to_le_bytes).concat();
+    /// Encodes a message of `words` and `rest` with its tag, and adds it to what was `said`.
+    fn sign<const N: usize>(&self, said: &mut Vec<u8>, words: [u64; N], rest: &[u8]) -> Vec<u8> {
+        let body = [words.map(u64::to_le_bytes).as_flattened(), rest].concat();
         said.extend_from_slice(&body);
         [&body, hmac::sign(&self.key, said).as_ref()].concat()
     }
 
-    /// Decodes a message and adds it to what was `said`; `None` if its tag or version is wrong.
-    fn verify<const N: usize>(&self, said: &mut Vec<u8>, message: &[u8]) -> Option<[u64; N]> {
-        let (body, tag) = message.split_at_checked(8 * N)?;
+    /// Decodes a message into its words and the rest, and adds it to what was `said`; `None` if its
+    /// tag or version is wrong.
+    fn verify<'m, const N: usize>(
+        &self,
+        said: &mut Vec<u8>,
+        message: &'m [u8],
+    ) -> Option<([u64; N], &'m [u8])> {
+        let (body, tag) = message.split_last_chunk::<TAG_BYTES>()?;
         said.extend_from_slice(body);
         hmac::verify(&self.key, said, tag).ok()?;
-        Some(words_of(body)).filter(|words| words[0] == VERSION)
+        let (words, rest) = body.split_at_checked(8 * N)?;
+        Some((words_of(words), rest)).filter(|(words, _)| words[0] == VERSION)
     }
 }
 
@@ -221,19 +230,22 @@ impl Listener {
         let challenge = random().ok()?;
         stream.write_all(&[&NEWCOMER_MAGIC[..], &challenge].concat()).await.ok()?;
         stream.flush().await.ok()?;
-        let mut request = [0; 8 * REQUEST_WORDS + TAG_BYTES];
+        let mut request = vec![0; 8 * REQUEST_WORDS];
         stream.read_exact(&mut request).await.ok()?;
+        let [.., list_bytes] = words_of::<REQUEST_WORDS>(&request);
+        let rest_bytes = list_bytes.min(RESPONSE_BYTES_MAX as u64) + TAG_BYTES as u64;
+        (&mut stream).take(rest_bytes).read_to_end(&mut request).await.ok()?;
 
         let (own, addresses) = (self.introduce)();
         let proven = addresses.iter().find_map(|address| {
             let mut said = transcript(address, &challenge);
             Some((credentials.verify(&mut said, &request)?, said))
         });
-        let ([_, _, _, ticket, cluster, member], mut said) = proven?;
+        let (([_, _, _, ticket, _], list), mut said) = proven?;
         let response = [VERSION, own.ticket, own.declaration, u64::from(own.has_old_data)];
-        stream.write_all(&credentials.sign(&mut said, response)).await.ok()?;
+        stream.write_all(&credentials.sign(&mut said, response, &[])).await.ok()?;
         stream.shutdown().await.ok()?;
-        let admission = Admission { ticket, cluster, member: NodeId(member) };
+        let admission = Admission { ticket, members: MemberList::decode(list)? };
         // Newcomer invariant 1: only the first admission is ever received.
         (ticket == own.ticket).then(|| self.admitted.try_send(admission).ok())?
     }
@@ -262,9 +274,11 @@ fn unproven() -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use jangada_raft::NodeId;
+
     use super::*;
     use crate::security::{Accepting, Secured};
-    use crate::{Presence, presence};
+    use crate::{MemberInfo, Presence, presence};
 
     const TIMEOUT: Duration = Duration::from_secs(60);
     const OWN: Newcomer = Newcomer { ticket: 7, declaration: 8, has_old_data: true };
@@ -285,6 +299,24 @@ mod tests {
         Credentials::new(Arc::new(Plain), secret.as_bytes())
     }
 
+    fn admission(ticket: u64, member: u64) -> Admission {
+        let id = NodeId(member);
+        let members = vec![MemberInfo { id, is_voter: false, addresses: vec!["a:1".to_owned()] }];
+        let members = MemberList { cluster: 1, member: Some(id), members, ..MemberList::default() };
+        Admission { ticket, members }
+    }
+
+    #[test]
+    fn the_tag_of_an_admission_covers_its_list_of_members() {
+        let own = credentials("secret");
+        let [list, other] = [2, 3].map(|member| admission(7, member).members.encode());
+        let words = [VERSION, 0, 0, 7, list.len() as u64];
+        let mut request = own.sign(&mut Vec::new(), words, &list);
+        assert_eq!(own.verify(&mut Vec::new(), &request), Some((words, &list[..])));
+        request[8 * REQUEST_WORDS..][..other.len()].copy_from_slice(&other);
+        assert_eq!(own.verify::<REQUEST_WORDS>(&mut Vec::new(), &request), None);
+    }
+
     #[test]
     fn only_a_visitor_with_the_secret_the_address_and_the_ticket_admits_a_newcomer() {
         let socket = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
@@ -297,9 +329,9 @@ mod tests {
             let waiting = own.wait_for_admission(vec![socket.into()], introduce);
             tokio::task::LocalSet::new().block_on(&runtime, waiting)
         });
-        let admission = |ticket, member| Admission { ticket, cluster: 1, member: NodeId(member) };
-        let visit = |secret, address: &str, admission| {
-            credentials(secret).visit(address, admission, TIMEOUT).map_err(|error| error.kind())
+        let visit = |secret, address: &str, admission: Option<Admission>| {
+            let visited = credentials(secret).visit(address, admission.as_ref(), TIMEOUT);
+            visited.map_err(|error| error.kind())
         };
         assert_eq!(presence(&address, None, TIMEOUT), Presence::Absent, "it is no member");
         assert_eq!(visit("secret", &address, None), Ok(Occupant::Newcomer(OWN)));

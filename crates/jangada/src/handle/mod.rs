@@ -10,6 +10,7 @@ pub(crate) mod admin;
 pub(crate) mod backup;
 pub(crate) mod leader_calls;
 pub(crate) mod leadership;
+pub(crate) mod member_list;
 pub(crate) mod members;
 pub(crate) mod naming;
 pub(crate) mod operation;
@@ -31,6 +32,7 @@ use jangada_raft::{Configuration, Index, NodeId, Term};
 
 use crate::handle::admin::PendingRequest;
 use crate::handle::leader_calls::LeaderCallQueue;
+use crate::handle::member_list::KnownKeys;
 use crate::handle::queries::{MachineQuery, Query, ReadContext, ReadLevel};
 use crate::handle::spans::RequestSpan;
 use crate::machine::StateMachine;
@@ -98,6 +100,7 @@ pub(crate) struct Shared<M: StateMachine> {
     pub(crate) is_backing_up: AtomicBool,
     /// Whether the built-in transport dials the members' addresses.
     pub(crate) uses_tcp: AtomicBool,
+    pub(crate) keys: KnownKeys,
     inner: Mutex<Inner<M>>,
 }
 
@@ -241,9 +244,17 @@ impl<M: StateMachine> Handle<M> {
             stopped: false,
         };
         let (caller_runs, inner) = (OnceLock::new(), Mutex::new(inner));
-        let (query_permits, is_backing_up, uses_tcp) = Default::default();
-        let shared =
-            Shared { boot_id, group, caller_runs, query_permits, is_backing_up, uses_tcp, inner };
+        let (query_permits, is_backing_up, uses_tcp, keys) = Default::default();
+        let shared = Shared {
+            boot_id,
+            group,
+            caller_runs,
+            query_permits,
+            is_backing_up,
+            uses_tcp,
+            keys,
+            inner,
+        };
         Handle { shared: Arc::new(shared) }
     }
 

@@ -12,6 +12,7 @@ use jangada_raft::{Index, NodeId};
 
 use super::addresses::{Move, OwnAddresses};
 use super::config::{InitialClusterState, MemberAddress, addresses_by_id};
+use crate::handle::member_list::member_list;
 use crate::machine::applied_state::{Membership, members_of};
 use crate::member::Peers;
 
@@ -79,17 +80,11 @@ impl Directory {
 
     /// The list that a new server fetches in order to join.
     fn member_list(&self, latest: &Peers) -> MemberList {
-        let configuration = latest.membership.configuration();
-        let mut ids: Vec<NodeId> = members_of(configuration).collect();
-        ids.sort_unstable();
-        ids.dedup();
-        let member = |id: NodeId| {
-            let addresses = configuration.addresses.get(&id).map_or(&[][..], |a| a);
-            let is_voter = configuration.voters.contains(&id);
-            MemberInfo { id, is_voter, addresses: self.or_given(id, addresses) }
-        };
-        let members = ids.into_iter().map(member).collect();
-        MemberList { version: latest.version, members, ..MemberList::default() }
+        let mut list = member_list(latest.membership.configuration(), latest.version);
+        for MemberInfo { id, addresses, .. } in &mut list.members {
+            *addresses = self.or_given(*id, addresses);
+        }
+        list
     }
 
     fn or_given(&self, id: NodeId, addresses: &[String]) -> Vec<String> {

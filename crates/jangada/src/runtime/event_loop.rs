@@ -26,6 +26,7 @@ use super::open::{Opened, OpenedHost};
 use super::snapshot_thread::{self, SnapshotJob};
 use super::transport::Transport;
 use crate::driver::job::Job;
+use crate::handle::member_list::KnownKeys;
 use crate::host::{Host, HostEvent, HostIo, Readiness};
 use crate::identity::addresses::{Move, Moves, correct_list};
 use crate::identity::peers::Directory;
@@ -52,6 +53,7 @@ impl<M: StateMachine> Opened<M> {
         let shared = handle.shared().clone();
         let root = RootHandle {
             moves: moves.clone(),
+            keys: shared.keys.clone(),
             has_removed: Box::new(move |peer| shared.has_removed(peer)),
             corrector: Box::pin(async move { correct_list(handle, &moves).await }),
         };
@@ -62,6 +64,7 @@ impl<M: StateMachine> Opened<M> {
 /// What the loop does with a handle to the root member, whose type it does not know.
 struct RootHandle {
     moves: Rc<Moves>,
+    keys: KnownKeys,
     has_removed: Box<dyn Fn(NodeId) -> bool>,
     /// Corrects the member list for the `moves`.
     corrector: Pin<Box<dyn Future<Output = ()>>>,
@@ -70,7 +73,7 @@ struct RootHandle {
 impl OpenedHost {
     async fn run(self, root: RootHandle) -> Result<(), NodeError> {
         let OpenedHost { first, mailbox, clock, disk, record, options, pool, metrics, .. } = self;
-        let RootHandle { moves, has_removed, corrector } = root;
+        let RootHandle { moves, keys, has_removed, corrector } = root;
         if self.needs_workers {
             pool.start().map_err(NodeError::System)?;
         }
@@ -98,6 +101,7 @@ impl OpenedHost {
             Transport::start(self.transport, self.carrier, &options, incarnations, boots, sink)
                 .map_err(NodeError::System)?;
         transport.set_spent_seeds(spent_seeds);
+        keys.set(transport.keys());
         let offline = Offline { log, workers: pool.workers() };
         let others =
             self.others.into_iter().map(|host| event_threads::start(host, clock, offline.clone()));
@@ -109,6 +113,7 @@ impl OpenedHost {
             snapshots,
             directory: self.directory,
             moves,
+            keys,
             fresh_seeds,
             metrics: metrics.clone(),
         };
@@ -235,6 +240,7 @@ async fn run_loop(
         }
         io.transport.flush();
         if let Some(keys) = io.transport.changed_keys() {
+            io.keys.set(io.transport.keys());
             io.snapshots.send(SnapshotJob::SaveKeys(keys)).expect(SNAPSHOT_THREAD_LIVES);
         }
         let is_known = |_: &mut _| host.root_status().is_some_and(|status| knows_members(&status));
@@ -368,6 +374,7 @@ struct Network {
     snapshots: mpsc::Sender<SnapshotJob>,
     directory: Directory,
     moves: Rc<Moves>,
+    keys: KnownKeys,
     /// The seed addresses at which an unknown key is still trusted. They are saved as spent once
     /// the member knows the current members (`docs/adr/008-peer-keys.md`).
     fresh_seeds: Option<Vec<String>>,

@@ -101,6 +101,13 @@ impl Transport {
         }
     }
 
+    pub(super) fn keys(&self) -> BTreeMap<NodeId, PublicKey> {
+        match self {
+            Transport::Tcp(tcp) => tcp.keys(),
+            Transport::Custom(_) => BTreeMap::new(),
+        }
+    }
+
     pub(super) fn changed_keys(&self) -> Option<BTreeMap<NodeId, PublicKey>> {
         match self {
             Transport::Tcp(tcp) => tcp.changed_keys(),

@@ -222,6 +222,12 @@ impl Transport {
         self.handle.shared.raise_boot_count(boots);
     }
 
+    /// The keys of this member, and of the peers that it has met.
+    #[must_use]
+    pub fn keys(&self) -> BTreeMap<NodeId, PublicKey> {
+        self.handle.shared.keys()
+    }
+
     /// All known keys of peers, if they have changed since the last call. Pass them to the next
     /// start ([`Proof::peers`]).
     #[must_use]

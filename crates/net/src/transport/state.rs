@@ -339,14 +339,18 @@ impl Shared {
 
     /// The response to a member list request from a server with these addresses.
     pub(super) fn member_list_for(&self, addresses: &[String]) -> Option<MemberList> {
-        let state = self.state.borrow();
-        let mut member_list = state.member_list.as_ref()?.for_requester(addresses);
-        let own = self.key.iter().map(|key| (self.identity.member, key.public()));
-        let known = state.keys.iter().map(|(id, key)| (*id, *key)).chain(own);
+        let mut member_list = self.state.borrow().member_list.as_ref()?.for_requester(addresses);
         let MemberList { members, keys, .. } = &mut member_list;
-        keys.clear();
-        keys.extend(known.filter(|(id, _)| members.iter().any(|member| member.id == *id)));
+        *keys = self.keys();
+        keys.retain(|id, _| members.iter().any(|member| member.id == *id));
         Some(member_list)
+    }
+
+    /// See [`super::Transport::keys`].
+    pub(super) fn keys(&self) -> BTreeMap<NodeId, PublicKey> {
+        let mut keys = self.state.borrow().keys.clone();
+        keys.extend(self.key.iter().map(|key| (self.identity.member, key.public())));
+        keys
     }
 
     /// Makes an unknown dialer a guest. It is dialled only at addresses from a trusted source.

@@ -178,7 +178,9 @@ impl<A: Application, R: Runtime, S: Site> Reconciler<A, R, S> {
         let peer_urls = server.peer_urls.clone();
         change(Change::Add { id, peer_urls, role: NewRole::Learner }).await?;
         let cluster = self.member.status().cluster_id;
-        self.site.visit(server, Some(Admission { ticket, cluster, member: NodeId(id) })).await?;
+        let members = self.member.handle().member_list_for(cluster, NodeId(id));
+        let members = members.ok_or("its new member was removed again")?;
+        self.site.visit(server, Some(Admission { ticket, members })).await?;
         tracing::info!(name = server.name, id = %MemberId(id), "admitted a declared member");
         Ok(())
     }

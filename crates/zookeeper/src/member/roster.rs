@@ -22,9 +22,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jangada::NodeId;
-use jangada::net::{ConfigurationTag, fetch_member_list};
+use jangada::net::ConfigurationTag;
 use jangada::raw::{CatchUp, Configuration, MemberChange};
-use jangada_ops::{Cluster, Runtime};
+use jangada_ops::Cluster;
 
 use super::census::{Admission, Listener, ServerState};
 use super::{COMMAND_VERSION, Context, founding, new_member_id, server_of};
@@ -45,9 +45,6 @@ const PROBLEM_INTERVAL: Duration = Duration::from_secs(15);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often Raft's members are checked while the reply to a reconfig waits.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
-
-/// How long the leader tries to get the member list for a newcomer.
-const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of a part of a round. An error is only logged, because the next round tries again.
 type Outcome = Result<(), Box<dyn Error>>;
@@ -243,17 +240,11 @@ async fn admit(
     let own = vec![context.census.peer_address(server)];
     let mut addition = no_change(&present);
     addition.learners.push(member);
-    addition.addresses.insert(member, own.clone());
+    addition.addresses.insert(member, own);
     present = change(&present, addition).await?;
 
-    let voters = present.voters.iter().filter_map(|voter| present.addresses.get(voter));
-    let voters: Vec<String> = voters.flatten().cloned().collect();
-    let security = context.census.security();
-    let fetch = move || fetch_member_list(&voters, &own, Some(&*security), LIST_TIMEOUT);
-    let members = context.member().compute(fetch).await?;
-    if members.member != Some(member) {
-        return Err("a voter has not applied the addition of a server yet".into());
-    }
+    let members = context.handle().member_list_for(context.member().status().cluster_id, member);
+    let members = members.ok_or("a new member was removed again")?;
     let (ensemble, ensemble_zxid) = context.service.with(|service| {
         (Ensemble::clone(service.state().ensemble()), service.state().ensemble_zxid())
     });

@@ -112,7 +112,8 @@ impl Site for Servers {
                 continue;
             }
             let (credentials, address) = (self.credentials.clone(), url.clone());
-            let visit = move || credentials.visit(&address, admission, VISIT_TIMEOUT.0);
+            let admission = admission.clone();
+            let visit = move || credentials.visit(&address, admission.as_ref(), VISIT_TIMEOUT.0);
             match tokio::time::timeout(VISIT_TIMEOUT.1, tokio::task::spawn_blocking(visit)).await {
                 Ok(Ok(Ok(occupant))) => return Ok(occupant),
                 Ok(Ok(Err(error))) if error.kind() != std::io::ErrorKind::WouldBlock => {

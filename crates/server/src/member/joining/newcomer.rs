@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use jangada::net::{MemberList, PeerListener};
-use jangada_ops::joining::{Admission, Newcomer, Occupant, Site, may_found};
+use jangada_ops::joining::{Admission, Newcomer, Site, may_found};
 use jangada_ops::{Runtime, TokioRuntime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -28,10 +28,6 @@ const RESTORE_PAUSE: Duration = Duration::from_secs(10);
 /// The reason for the wait is logged at these intervals: at the first if it has changed, and
 /// otherwise at the second. At an ordinary start it changes several times in a second.
 const LOG_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
-
-/// How often an admitted server looks for a member that lists it, before it waits for another
-/// admission. The leader that has admitted it does so at once.
-const LIST_ATTEMPTS: u32 = 8;
 
 /// How long a probe may take to send its request, and how many may do so at a time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -113,7 +109,7 @@ impl Waiter<'_> {
             TokioRuntime.draw_secret(&mut random)?;
             let ticket = u64::from_le_bytes(random).max(1);
             let outcome = tokio::select! {
-                admission = self.wait_for_admission(ticket) => self.join(admission?).await,
+                admission = self.wait_for_admission(ticket) => join(admission?.members),
                 () = self.wait_to_found(ticket) => self.found().await?,
             };
             if let Some(outcome) = outcome {
@@ -151,34 +147,6 @@ impl Waiter<'_> {
         }
     }
 
-    /// Fetches the member list, from any member that has applied the addition.
-    async fn join(&self, Admission { cluster, member, .. }: Admission) -> Option<Outcome> {
-        for _ in 0..LIST_ATTEMPTS {
-            let declaration = self.servers.declaration();
-            let others = declaration.0.iter().filter(|server| server.name != self.config.name);
-            let visits = others.map(|server| {
-                Box::pin(async {
-                    match self.servers.visit(server, None).await {
-                        Ok(Occupant::Member(list)) if list.cluster == cluster => {
-                            Start::admitted(member, &list).map(|start| (start, list)).ok_or(())
-                        }
-                        _ => Err(()),
-                    }
-                })
-            });
-            let visits: Vec<_> = visits.collect();
-            if !visits.is_empty()
-                && let Ok(((start, list), _)) = futures_util::future::select_ok(visits).await
-            {
-                let (member, cluster) = (MemberId(member.0), format!("{cluster:x}"));
-                tracing::info!(%member, cluster, "joining an existing cluster");
-                return Some(Outcome::Admitted(start, list));
-            }
-            tokio::time::sleep(CENSUS_INTERVAL).await;
-        }
-        None
-    }
-
     /// Founds the cluster. `None` if its backup could not be restored.
     async fn found(&self) -> Result<Option<Outcome>, RunError> {
         let alone = founding::alone(self.config, &self.servers.declaration())?;
@@ -200,6 +168,15 @@ impl Waiter<'_> {
         tracing::info!("all declared members are empty; founding a new cluster");
         Ok(Some(Outcome::Founds(Start::first(&alone)?)))
     }
+}
+
+/// Starts from the list of members in an admission; `None` if that names no member.
+fn join(list: MemberList) -> Option<Outcome> {
+    let id = list.member?;
+    let start = Start::admitted(id, &list)?;
+    let (member, cluster) = (MemberId(id.0), format!("{:x}", list.cluster));
+    tracing::info!(%member, cluster, "joining an existing cluster");
+    Some(Outcome::Admitted(start, list))
 }
 
 /// Stands in for the API. An orchestrator must see that the server lives and is not ready, and a

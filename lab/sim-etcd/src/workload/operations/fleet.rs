@@ -258,7 +258,7 @@ impl Servers {
     fn answer(
         &mut self,
         world: &mut World<StoreApplication>,
-        &Visit { from, to, admission, .. }: &Visit,
+        &Visit { from, to, ref admission, .. }: &Visit,
         listed: &Configuration,
     ) -> Result<Answer, Violation> {
         let occupant = self.occupant(world, to);
@@ -268,17 +268,8 @@ impl Servers {
             }
             (State::Newcomer { .. }, None) => self.dispensable.extend(listed_at(listed, to)),
             (State::Newcomer { ticket }, Some(admission)) if admission.ticket == ticket => {
-                // It needs the member list of a member that has applied the addition.
-                let id = admission.member;
-                let lists = |other: &NodeId| {
-                    let status = world.status(*other);
-                    status.is_some_and(|status| {
-                        status.configuration.members().any(|member| member == id)
-                    })
-                };
-                if !world.members().iter().any(lists) {
-                    self.empty(to);
-                } else if world.start_server(id, declared(to).peer_urls.concat()) {
+                let id = admission.members.member.expect("an admission names its member");
+                if world.start_server(id, declared(to).peer_urls.concat()) {
                     self.all[to].state = State::Member(id);
                 } else {
                     violation("a member ID is given once", format!("{id} is given again"))?;
