@@ -345,3 +345,50 @@ mutants:
   - file: crates/consul/src/leader/expiry.rs
     before: "if path.starts_with(SESSIONS) {"
     after: "if path == SESSIONS {"
+
+- name: auth_expands_without_bound
+  bug: A small multi of ZooKeeper's front expands to ACLs of many megabytes
+  find: "cargo test --workspace --lib service::tests::costs::no_request"
+  prints: memory out of proportion
+  edits:
+  - file: crates/zookeeper/src/acl.rs
+    before: if bytes <= bytes_max.min(ACL_BYTES_MAX) {
+    after: if bytes <= bytes_max.max(usize::MAX) {
+
+- name: quota_walks_its_subtree
+  bug: Each quota that a multi creates walks through its whole subtree
+  find: "cargo test --workspace --lib service::tests::costs::no_request"
+  prints: steps out of proportion
+  edits:
+  - file: crates/zookeeper/src/tree/quota.rs
+    before: let usage = tree.get(limited).map_or(Usage::default(), Node::usage);
+    after: >-
+      let usage = tree.get(limited).inspect(|top| top.walk(limited, |_, _| ()))
+      .map_or(Usage::default(), Node::usage);
+
+- name: transaction_repeats_without_bound
+  bug: A small transaction of Consul's front lists one folder over a hundred times
+  find: "cargo test --workspace --lib costs::no_request -- --skip tests::"
+  prints: memory out of proportion
+  edits:
+  - file: crates/consul/src/member/mod.rs
+    before: let is_limited = caller.identity != Identity::Member;
+    after: let is_limited = false;
+
+- name: answer_is_counted_when_complete
+  bug: The answer to a health query takes its memory only after it is built
+  find: "cargo test --workspace --lib costs::no_request -- --skip tests::"
+  prints: memory out of proportion
+  edits:
+  - file: crates/consul/src/storage/transaction.rs
+    before: self.txn.check_budget()?;
+    after: ""
+
+- name: dns_is_outside_the_limiter
+  bug: A query over UDP takes memory that the member's limiter does not count
+  find: "cargo test --workspace --lib costs::no_request -- --skip tests::"
+  prints: memory out of proportion
+  edits:
+  - file: crates/consul/src/dns/mod.rs
+    before: Caller::new(remote, limiter.share_of(remote))
+    after: Caller::new(remote, Limiter::new(&jangada_listen::Limits::least()).share_of(remote))

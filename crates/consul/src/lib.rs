@@ -16,6 +16,8 @@
 //!
 //! The three lowest layers neither wait nor read a clock.
 
+#[cfg(test)]
+mod costs;
 mod dns;
 mod error;
 mod http;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use jangada_listen::{Limiter, Share};
+use jangada_listen::Limiter;
 use jangada_ops::audit::AuditLog;
 use jangada_store::MemberApi;
 
@@ -67,14 +67,16 @@ impl<B: MemberApi> Consul<B> {
         Box::pin(async move { dns::serve_udp(&self.0, socket, &limiter).await })
     }
 
-    /// Answers one HTTP request from `remote`, without a connection or a runtime.
+    /// Answers one HTTP request from `remote` within the limits of `limiter`, without a connection
+    /// or a runtime.
     pub fn answer(
         self,
         request: ::http::Request<Bytes>,
         remote: SocketAddr,
+        limiter: &Limiter,
     ) -> BoxFuture<'static, ::http::Response<Bytes>> {
         let (head, body) = request.into_parts();
-        Box::pin(http::answer(self.0, Caller::new(remote, Share::UNLIMITED), head, body))
+        Box::pin(http::answer(self.0, Caller::new(remote, limiter.share_of(remote)), head, body))
     }
 
     /// While this member leads, ends the sessions and fails the checks whose TTL has run out. On

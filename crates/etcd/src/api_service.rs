@@ -1,7 +1,6 @@
 //! The service that all connections share. It dispatches requests to gRPC or HTTP by their content
 //! type.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -42,10 +41,6 @@ struct Inner<B> {
     limiter: Limiter,
 }
 
-/// The most connections to the metrics addresses. They have a limiter of their own, so that API
-/// clients cannot lock out a scraper or a probe.
-const METRICS_CONNECTIONS_MAX: usize = 32;
-
 impl<B: MemberApi> ApiService<B> {
     /// Creates the API of a member.
     #[must_use]
@@ -55,7 +50,7 @@ impl<B: MemberApi> ApiService<B> {
         let settings = Arc::new(settings);
         let limiter = Limiter::new(&settings.limits);
         metrics.follow(limiter.clone());
-        let (share, caller) = (Share::UNLIMITED, Arc::default());
+        let (share, caller) = (limiter.local_share(), Arc::default());
         let (audit_log, tracer) = (None, None);
         let context =
             Context { api, settings, metrics, guard, shutdown, audit_log, tracer, share, caller };
@@ -87,13 +82,8 @@ impl<B: MemberApi> ApiService<B> {
             Settings { host_whitelist: Vec::new(), ..Settings::clone(&context.settings) };
         let context = Context { settings: Arc::new(settings), ..context.clone() };
         let scope = Scope::MetricsAndHealth;
-        let limiter = Limiter::new(&Limits {
-            memory_bytes: Limits::MEMORY_BYTES_MIN,
-            threads: 1,
-            connections: METRICS_CONNECTIONS_MAX,
-            connection_bytes: Limits::HTTP_CONNECTION_BYTES,
-            rates: BTreeMap::new(),
-        });
+        // A limiter of their own, so that API clients cannot lock out a scraper or a probe.
+        let limiter = Limiter::new(&Limits::least());
         ApiService { inner: Arc::new(Inner { context, scope, calls: false, limiter }) }
     }
 

@@ -67,6 +67,7 @@ pub use engine::import::{Import, ImportError, ImportMetadata, Imported};
 pub use engine::value_log::{Folder, ValueLogOptions};
 pub use engine::written::FileKind;
 pub use engine::{EngineError, IoCause, Storage};
+pub use index::visits::visited_records;
 pub use lease::LeaseChange;
 pub use machine::defragment::{DefragmentStatus, Defragmentation};
 pub use machine::export::Export;

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes};
 use ring::digest::{SHA256, digest};
 
+use crate::visits;
 use crate::wire::{AclEntry, Code, Malformed, Put, Reader, acl_bytes, put_acl};
 
 // The permission bits of an ACL entry, as in ZooKeeper's `ZooDefs.Perms`.
@@ -72,6 +73,7 @@ struct SharedAcl {
 
 impl Acl {
     pub(crate) fn new(entries: Vec<AclEntry>) -> Acl {
+        visits::count(entries.len());
         let mut encoded = Vec::with_capacity(acl_bytes(&entries));
         put_acl(&mut encoded, &entries);
         let id = digest(&SHA256, &encoded).as_ref().try_into().expect("the hash has 32 bytes");
@@ -199,6 +201,7 @@ impl<'a> Caller<'a> {
 
     /// Returns the permissions that the ACL gives to this caller's own identities.
     fn own_permissions(&self, acl: &Acl) -> i32 {
+        visits::count(acl.len());
         let own = self.decoded.get_or_init(|| self.identities().collect());
         let first_of = |scheme: &'a str| {
             own.range((scheme, "")..).next().filter(|found| found.0 == scheme).map(|found| found.1)

@@ -28,6 +28,7 @@ mod server;
 pub mod service;
 mod state;
 mod tree;
+mod visits;
 pub mod wire;
 
 pub use config::{Address, Config, ConfigError};

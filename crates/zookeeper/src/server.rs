@@ -44,6 +44,9 @@ use crate::service::{Shared, TAG_TOUCHES};
 /// failed server reconnect at once.
 const BACKLOG: i32 = 4096;
 
+/// The most connections to the ports for HTTP. A browser keeps up to six.
+const HTTP_CONNECTIONS: usize = 64;
+
 /// How many heartbeats a leader sends per election timeout, so that a few lost ones cause no
 /// election.
 const HEARTBEATS: u64 = 10;
@@ -66,7 +69,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let name = format!("server.{}", config.id);
     let audit_log = config.audit.clone().map(|settings| AuditLog::open(settings, &name));
     let audit_log = audit_log.transpose().map_err(RunError::AuditLog)?;
-    let mut limits = Limits::for_connections_of(CONNECTION_BYTES, jangada_listen::memory_limit());
+    let mut limits = Limits::for_connections_of(CONNECTION_BYTES, config.memory_limit);
     if let Some(sessions) = config.connections_max {
         limits.connections = sessions.saturating_add(ConnectionSlot::SPARE);
     }
@@ -110,6 +113,7 @@ async fn run_once(
     let context = Arc::new(Context {
         service: Shared::new(config.service.clone(), random()?),
         census: Census::new(config.peer_tls.as_ref())?,
+        limiter: Limiter::new(limits),
         metrics: Arc::new(Metrics::default()),
         audit_log,
         member: OnceLock::new(),
@@ -121,7 +125,7 @@ async fn run_once(
     // the others could mistake a newcomer for the member that used to run here.
     drop(bind_own(config, |own| own.peer_port)?);
     let election_port = bind_own(config, |own| own.election_port)?;
-    let mut ports = Ports::open(&context, clients, limits)?;
+    let mut ports = Ports::open(&context, clients)?;
     let position = Files::new(&config.data_dir, &config.log_dir, config.verification).position()?;
     let (listener, admitted) = Listener::new(Answer {
         id: config.id,
@@ -340,7 +344,7 @@ fn open(
         request_timeout,
         retry_bytes_max: 0,
     };
-    let application = TreeApplication::new(context.service.clone(), opened.handle());
+    let application = TreeApplication::new(context, opened.handle());
     context.node_metrics.get_or_init(|| opened.metrics());
     context.member.get_or_init(|| LocalMember::new(options, application, TokioRuntime));
     Ok(opened)
@@ -421,22 +425,22 @@ fn bind_own(
 struct Ports {
     context: Arc<Context>,
     listeners: Server,
-    limiter: Limiter,
+    /// The limiter of the ports for HTTP, so that clients cannot lock out an operator.
+    http_limiter: Limiter,
     client_tls: Option<Arc<Handshakes>>,
 }
 
 impl Ports {
     /// Opens each configured port for clients, for metrics and for the admin server.
-    fn open(
-        context: &Arc<Context>,
-        clients: &tokio::runtime::Handle,
-        limits: &Limits,
-    ) -> Result<Ports, RunError> {
+    fn open(context: &Arc<Context>, clients: &tokio::runtime::Handle) -> Result<Ports, RunError> {
         let config = &context.config;
         let mut ports = Ports {
             context: Arc::clone(context),
             listeners: Server::new(clients.clone()),
-            limiter: Limiter::new(limits),
+            http_limiter: Limiter::new(&Limits {
+                connections: HTTP_CONNECTIONS,
+                ..Limits::least()
+            }),
             client_tls: config.client_tls.as_ref().map(handshakes).transpose()?,
         };
         if let Some(address) = &config.client_address {
@@ -474,7 +478,10 @@ impl Ports {
         security: Security,
     ) -> Result<(), RunError> {
         let context = Arc::clone(&self.context);
-        let limiter = self.limiter.clone();
+        let limiter = match protocol {
+            Protocol::Clients => context.limiter.clone(),
+            Protocol::Admin | Protocol::Metrics => self.http_limiter.clone(),
+        };
         let front =
             ZooKeeperFront { protocol, context, limiter, shutdown: ShutdownSignal::default() };
         self.listeners.listen(front, bind(address)?, security)?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes};
 use jangada::entry::HEADER_BYTES;
 use jangada::raw::StateMachine;
+use jangada_listen::{Limiter, Limits};
 use jangada_zookeeper::service::{Client, Mode, Settings, Shared, empty_tree};
 use jangada_zookeeper::wire::{Put, Reader, op, put_create, put_frame};
 use jangada_zookeeper::{Machine, check_files};
@@ -97,7 +98,7 @@ fn check_frames(data: &[u8]) {
             entropy: [[1; 16]; 2],
             waker,
             time_ms: 0,
-            share: jangada_listen::Share::UNLIMITED,
+            share: Limiter::new(&Limits::least()).local_share(),
         });
         let mut input = Reader(data);
         let mut frames: Vec<_> =

@@ -27,6 +27,8 @@ pub(crate) type Acknowledged = BTreeMap<u64, i32>;
 pub(crate) struct Client {
     /// The client's number, which is also the name of the node that it writes.
     number: u64,
+    /// Whether writes may be refused for lack of space.
+    may_lack_space: bool,
     /// The ID of the client's session, or 0 while it has none.
     pub(crate) session: i64,
     password: Vec<u8>,
@@ -52,6 +54,8 @@ struct Connection {
     first_version: Option<i32>,
     /// How many writes the client has sent on this connection.
     writes: i32,
+    /// How many of them were refused.
+    refused: i32,
 }
 
 /// What the client remembers about a request in order to check its reply.
@@ -76,8 +80,8 @@ enum Sent {
 pub(crate) type Meaning = &'static str;
 
 impl Client {
-    pub(crate) fn new(number: u64) -> Client {
-        Client { number, ..Client::default() }
+    pub(crate) fn new(number: u64, may_lack_space: bool) -> Client {
+        Client { number, may_lack_space, ..Client::default() }
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -215,7 +219,15 @@ impl Client {
             return Ok(Err(("replies keep the order of the requests", seen)));
         };
         self.last_zxid = zxid;
+        // A node is missing if its creation was refused.
+        let lacks_space = self.may_lack_space
+            && [Code::QuotaExceeded, Code::NoNode].map(|code| code as i32).contains(&error);
         Ok(match sent {
+            Sent::CreateEphemeral if lacks_space => Ok("refusal"),
+            Sent::Write(_) if lacks_space => {
+                self.connection.refused += 1;
+                Ok("refusal")
+            }
             Sent::CreateEphemeral if error != 0 && !self.connection.is_resumed => Err((
                 "ephemeral nodes end with their session",
                 format!("a new session gets error {error}"),
@@ -248,7 +260,7 @@ impl Client {
 
     /// Checks the `version` of `node` in a reply that follows `writes` writes of this connection. A
     /// watched node must not have changed without an event, and the client's own node must show
-    /// exactly those writes.
+    /// exactly those of the writes that were not refused.
     fn check_version(
         &mut self,
         node: u64,
@@ -259,6 +271,7 @@ impl Client {
             let seen = format!("/{node} has the version {version}, and is watched since {watched}");
             return Err(("an event precedes the replies that show its change", seen));
         }
+        let writes = writes - self.connection.refused;
         if node == self.number
             && *self.connection.first_version.get_or_insert(version) + writes != version
         {

@@ -1,5 +1,9 @@
 //! Connects the clients with the members' services, and the services with the simulated members.
 //! The bytes between a client and its member take no time, but a client may leave at any moment.
+//!
+//! In some runs, memory and space are *scarce*. A few replies then use up a member's memory for
+//! responses, which they keep until the next tick, and some proposals are refused for lack of
+//! space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,14 +17,14 @@ use jangada::entry::{EntryBuilder, EntryType, HEADER_BYTES, ProposalId};
 use jangada::net::LeaderCallRejection;
 use jangada::raw::LeaderCall;
 use jangada::{NodeId, RoleKind, Term};
-use jangada_listen::Share;
+use jangada_listen::{Limiter, Limits, ResponseMemory, Share};
 use jangada_sim::clients::pending_requests::{PendingRequests, Response};
 use jangada_sim::invariants::Violation;
 use jangada_sim::run::scenario::Counts;
 use jangada_sim::world::timeline::Who;
 use jangada_sim::world::{DRIFT, Happened};
 use jangada_sim::{Clients, World};
-use jangada_zookeeper::service::{self, ConnectionId, Receipt, Shared, TouchRound};
+use jangada_zookeeper::service::{self, ConnectionId, Receipt, Refusal, Shared, TouchRound};
 use jangada_zookeeper::wire::Reader;
 
 use crate::Tree;
@@ -44,6 +48,12 @@ const SILENCE_PARTS: u32 = 5_000;
 /// How often a proposal finds the member's queue full, in parts of a million.
 const BUSY_PARTS: u32 = 5_000;
 
+/// How often a proposal is refused for lack of space if that is scarce, in parts of a million.
+const NO_SPACE_PARTS: u32 = 50_000;
+
+/// The memory for a member's clients if it is scarce. A quarter of it holds some ten replies.
+const SCARCE_MEMORY_BYTES: usize = 8 << 10;
+
 /// The start of the driver's request numbers. The world numbers its own requests from 1, so the
 /// driver's begin far above those.
 const NUMBER_FIRST: u64 = 1 << 48;
@@ -52,6 +62,7 @@ const NUMBER_FIRST: u64 = 1 << 48;
 struct Host {
     member: NodeId,
     service: Shared,
+    limiter: Limiter,
     /// The round of touches in flight.
     round: Option<(RequestId, TouchRound)>,
     /// The earliest time at which this process sends the first tree again.
@@ -75,7 +86,10 @@ struct Link {
     host: u64,
     id: ConnectionId,
     is_woken: Arc<Flag>,
+    share: Share,
     input: Vec<Bytes>,
+    /// The output that still takes memory, although the client has seen it.
+    unsent: Bytes,
     /// When the member last sent something.
     heard_us: u64,
 }
@@ -109,6 +123,7 @@ pub(crate) struct Driver {
     /// The sessions that have ended on at least one member.
     ended: BTreeSet<i64>,
     has_linearizable_reads: bool,
+    is_scarce: bool,
     is_finished: bool,
     is_idle: bool,
     /// The number of the last leader call or expiry.
@@ -117,8 +132,12 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    pub(crate) fn new(clients: u64, has_linearizable_reads: bool) -> Driver {
-        let user = |number| User { client: Client::new(number), link: None, silent_until_us: 0 };
+    pub(crate) fn new(clients: u64, has_linearizable_reads: bool, is_scarce: bool) -> Driver {
+        let user = |number| User {
+            client: Client::new(number, is_scarce),
+            link: None,
+            silent_until_us: 0,
+        };
         Driver {
             hosts: BTreeMap::new(),
             users: (0..clients).map(user).collect(),
@@ -127,6 +146,7 @@ impl Driver {
             believed_until_us: BTreeMap::new(),
             ended: BTreeSet::new(),
             has_linearizable_reads,
+            is_scarce,
             is_finished: false,
             is_idle: false,
             number_last: NUMBER_FIRST,
@@ -144,9 +164,19 @@ impl Driver {
                 {
                     let member = *member;
                     let service = machine.service().clone();
+                    let scarce = Limits {
+                        memory_bytes: SCARCE_MEMORY_BYTES,
+                        connection_bytes: 256,
+                        ..Limits::least()
+                    };
                     let host = Host {
                         member,
                         service,
+                        limiter: Limiter::new(&if self.is_scarce {
+                            scarce
+                        } else {
+                            Limits::least()
+                        }),
                         round: None,
                         first_tree_due_us: 0,
                         leader: None,
@@ -273,6 +303,7 @@ impl Driver {
         let clients = self.users.len() as u64;
         let User { client, link, silent_until_us } = &mut self.users[number];
         let timeout_us = 1000 * u64::from(client.timeout_ms.unsigned_abs());
+        link.iter_mut().for_each(|own| own.unsent = Bytes::new());
         if now_us < *silent_until_us && !self.is_finished {
             return;
         }
@@ -284,20 +315,23 @@ impl Driver {
                 let entropy = [u128::from(world.choices().bits()).to_le_bytes(); 2];
                 let address = ([127, 0, 0, 1], 1).into();
                 let waker = Arc::clone(&is_woken).into();
+                let share = self.hosts[&host].limiter.share_of(address);
                 let new = service::Client {
                     address,
                     subject: None,
                     entropy,
                     waker,
                     time_ms: 0,
-                    share: Share::UNLIMITED,
+                    share: share.clone(),
                 };
                 let id = self.hosts[&host].service.with(|service| service.connect(new));
                 *link = Some(Link {
                     host,
                     id,
                     is_woken,
+                    share,
                     input: vec![client.connect(world.choices())],
+                    unsent: Bytes::new(),
                     heard_us: now_us,
                 });
             }
@@ -345,16 +379,31 @@ impl Driver {
             return Ok(());
         }
         let now = clock(world, *member);
-        let step = service.with(|service| service.step(link.id, link.input.drain(..), true, now));
+        let (input, can_send) = (link.input.drain(..), link.unsent.is_empty());
+        let step = service.with(|service| service.step(link.id, input, can_send, now));
+        if self.is_scarce && !step.output.is_empty() {
+            link.unsent = step.output.clone();
+        }
+        if step.wanted_bytes > 0 {
+            *self.counts.entry(["zookeeper", "waits for memory", "failed"]).or_default() += 1;
+            // The limiter's queue grants the memory sooner or later.
+            if world.choices().below(2) == 0 {
+                let mut memory = ResponseMemory::new(&link.share);
+                memory.settle(step.wanted_bytes);
+                service.with(|service| service.granted(link.id, memory));
+            }
+        }
         let last = step.proposals.len().saturating_sub(1);
         for (place, (receipt, command)) in step.proposals.into_iter().enumerate() {
-            let is_taken = self.is_finished || !world.choices().chance(BUSY_PARTS);
+            let lacks_space = self.is_scarce && world.choices().chance(NO_SPACE_PARTS);
+            let refusal = lacks_space.then_some(Refusal::NoSpace);
+            let is_taken = self.is_finished || !lacks_space && !world.choices().chance(BUSY_PARTS);
             match is_taken.then(|| world.propose(*member, &command[HEADER_BYTES..], 1)).flatten() {
                 _ if place != 0 && place != last => {}
                 Some(proposal) => {
                     self.pending.proposed(proposal, Token::Proposal(link.host, link.id, receipt));
                 }
-                None => service.with(|service| service.settled(link.id, receipt, None)),
+                None => service.with(|service| service.settled(link.id, receipt, refusal)),
             }
         }
         if let Some(batch) = step.wait.and_then(|_| world.read(*member)) {

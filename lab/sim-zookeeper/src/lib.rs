@@ -22,6 +22,9 @@ const CLIENTS: u64 = 4;
 /// this choice does not shift the run's other decisions.
 const READ_MODE_LABEL: u64 = 0x7a6b_2072_6561_6473;
 
+/// The label of the stream that decides whether memory and space are scarce.
+const SCARCITY_LABEL: u64 = 0x7a6b_2073_6361_7263;
+
 /// The scenario `zookeeper`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ZooKeeperScenario;
@@ -38,8 +41,9 @@ impl Scenario for ZooKeeperScenario {
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
         let choices = plan.seed.choices();
         let has_linearizable_reads = choices.apart(READ_MODE_LABEL).below(4) == 0;
-        let mut driver =
-            driver::Driver::new(plan.clients.unwrap_or(CLIENTS), has_linearizable_reads);
+        let is_scarce = choices.apart(SCARCITY_LABEL).below(4) == 0;
+        let clients = plan.clients.unwrap_or(CLIENTS);
+        let mut driver = driver::Driver::new(clients, has_linearizable_reads, is_scarce);
         let application = Tree { has_linearizable_reads };
         let world = WorldOptions { placement: None, ..plan.world() };
         let report = jangada_sim::run(application, world, choices, plan.duration_us, &mut driver)?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::fields::{Fields, texts_of};
 use super::parameters::check_datacenter;
@@ -18,7 +18,7 @@ use crate::state::kv::{Operation, Verb};
 use crate::state::paths::Kind;
 use crate::state::records::{
     Check, HttpProbe, Instance, Node, Probe, Protocol, Source, Status, TaggedAddress, Target,
-    Weights,
+    Weights, fits_definition,
 };
 use crate::state::sessions::{Behavior, SERF_HEALTH, Session};
 
@@ -32,6 +32,13 @@ const CHECKS_MAX: usize = 128;
 /// The longest name or ID, in bytes. A name is part of several keys, and the store keeps all keys
 /// in memory.
 const NAME_BYTES_MAX: usize = 1024;
+
+/// The most bytes of the names of a node and an instance that the checks of one registration may
+/// repeat.
+const REPEATED_BYTES_MAX: usize = 16 << 10;
+
+/// The most values of one header in a probe. Each repeats the header's name.
+const HEADER_VALUES_MAX: usize = 16;
 
 /// The length at which the output of a check is cut off, as in Consul.
 const OUTPUT_BYTES_MAX: usize = 4096;
@@ -91,7 +98,7 @@ impl BodyParser<'_> {
                 instance.tagged_addresses.entry(format!("{network}_{family}")).or_insert(tagged);
             }
         }
-        let definitions = checks_in(fields)?;
+        let definitions = checks_in(fields, &node, Some(&instance))?;
         let mut checks = Vec::new();
         for (number, fields) in (1..).zip(&definitions) {
             let suffix = if definitions.len() > 1 { format!(":{number}") } else { String::new() };
@@ -229,7 +236,8 @@ impl BodyParser<'_> {
         let service = Some(fields.object("Service")?).filter(|service| !service.is_blank());
         let instance =
             service.map(|service| instance(service, &node.node, "Service")).transpose()?;
-        let checks = checks_in(fields)?.into_iter().map(|check| catalog_check(check, &node.node));
+        let checks = checks_in(fields, &node, instance.as_ref())?;
+        let checks = checks.into_iter().map(|check| catalog_check(check, &node.node));
         let checks = checks.collect::<Result<_>>()?;
         register(Registration { node, keeps_node, instance, checks, replaces_checks: false })
     }
@@ -283,6 +291,7 @@ impl BodyParser<'_> {
             node_checks,
             service_checks,
             bound_to: Vec::new(),
+            is_ending: false,
         })
     }
 
@@ -358,12 +367,21 @@ fn instance(fields: Fields<'_>, node: &str, name: &str) -> Result<Instance> {
     })
 }
 
-/// Returns the definitions in the fields `Check` and `Checks`. Empty definitions are dropped,
-/// because some clients send one to mean no check.
-fn checks_in(fields: Fields<'_>) -> Result<Vec<Fields<'_>>> {
+/// Returns the definitions in the fields `Check` and `Checks`, for this `node` and `instance`.
+/// Empty definitions are dropped, because some clients send one to mean no check.
+fn checks_in<'a>(
+    fields: Fields<'a>,
+    node: &Node,
+    instance: Option<&Instance>,
+) -> Result<Vec<Fields<'a>>> {
     let mut checks = [vec![fields.object("Check")?], fields.objects("Checks")?].concat();
     checks.retain(|check| !check.is_blank());
-    check_count(checks.len()).map(|()| checks)
+    check_count(checks.len())?;
+    let names = node.node.len() + instance.map_or(0, |own| own.id.len() + own.service.len());
+    if names * checks.len().saturating_sub(1) > REPEATED_BYTES_MAX {
+        return Err(invalid_check("with names that long, register fewer checks at once"));
+    }
+    Ok(checks)
 }
 
 fn check_count(checks: usize) -> Result<()> {
@@ -375,6 +393,10 @@ fn check_count(checks: usize) -> Result<()> {
 /// in the registration.
 fn catalog_check(fields: Fields<'_>, node: &str) -> Result<Check> {
     let definition = fields.get("Definition").filter(|_| fields.is_set("Definition"));
+    let definition = definition.map(Value::to_string).unwrap_or_default();
+    if !fits_definition(&definition) {
+        return Err(invalid_check("Definition has more than 16 KiB or 256 values"));
+    }
     Ok(Check {
         node: node.to_owned(),
         id: required(fields.first_text(&["CheckID", "Name"])?, "Missing check name")?,
@@ -383,7 +405,7 @@ fn catalog_check(fields: Fields<'_>, node: &str) -> Result<Check> {
         notes: fields.text("Notes")?,
         output: output(fields.text("Output")?),
         service_id: fields.text("ServiceID")?,
-        source: Source::Catalog { definition: definition.cloned().unwrap_or_else(|| json!({})) },
+        source: Source::Catalog { definition },
         ..Check::default()
     })
 }
@@ -431,6 +453,9 @@ fn http_probe(fields: Fields<'_>, url: String) -> Result<HttpProbe> {
     let mut headers = Vec::new();
     for (name, values) in given.entries() {
         let values = texts_of(values, "Header")?;
+        if values.len() > HEADER_VALUES_MAX {
+            return Err(invalid_check(&format!("a Header has at most {HEADER_VALUES_MAX} values")));
+        }
         headers.extend(values.into_iter().map(|value| (name.clone(), value)));
     }
     let is_valid = |(name, value): &(String, String)| {

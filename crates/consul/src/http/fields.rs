@@ -6,15 +6,25 @@
 
 use std::time::Duration;
 
+use http::StatusCode;
 use serde_json::{Map, Value};
 
 use crate::error::{Error, Result};
 use crate::state::records::Labels;
+use crate::storage::count_json_values;
+
+/// The most values in a body. A value of three bytes can take hundreds once it is parsed. The
+/// largest registration of Go's client has a third of this.
+const VALUES_MAX: usize = 16 << 10;
 
 /// Parses a body as JSON. An empty body counts as `null`.
 pub(super) fn parse(body: &[u8]) -> Result<Value> {
     if body.trim_ascii().is_empty() {
         return Ok(Value::Null);
+    }
+    if count_json_values(body) > VALUES_MAX {
+        let text = format!("Request decode failed: the body has more than {VALUES_MAX} values");
+        return Err(Error::Refused(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     serde_json::from_slice(body)
         .map_err(|error| Error::bad_request(format!("Request decode failed: {error}")))

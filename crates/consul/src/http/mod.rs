@@ -13,20 +13,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
-use jangada_listen::SMALL_BYTES;
+use jangada_listen::{ResponseMemory, SMALL_BYTES};
 use jangada_store::MemberApi;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::error::{Error, Result};
 use crate::member::{Caller, Consistency, Member, Wait, work};
 use crate::queries::{Answer, Array, Page, Query, session_json};
 use crate::state::catalog::Heartbeat;
-use crate::state::kv::{Failure, Operation};
+use crate::state::kv::{Entry, Failure, Operation, Verb};
 use crate::state::paths::SESSIONS;
 use crate::state::records::uuid;
 use crate::state::sessions::{self, Session};
-use crate::storage::{Identity, Right};
+use crate::storage::{Identity, Right, write_indented};
 pub use connection::HttpFront;
 use parameters::Parameters;
 use routes::{Call, Request};
@@ -82,10 +82,10 @@ pub(crate) fn answer<B: MemberApi>(
             }
             (Page::text(error.status(), error.to_string()), None)
         });
-        if summary.is_pretty {
-            indent(&mut page);
-        }
-        page.body = charge_body(&caller, page.body);
+        page.body = match summary.is_pretty && may_indent(&page) {
+            true => Box::pin(indent(&caller, page.body)).await,
+            false => charge_body(&caller, page.body),
+        };
         let mut response = response_of(page);
         add_read_headers(response.headers_mut(), &member, &summary, index);
         response
@@ -174,18 +174,19 @@ async fn execute_other<B: MemberApi>(
         }
         Call::RenewSession(id) => renew_session(member, caller, id).await,
         Call::DestroySession(id) => {
-            let destroy = work(move |txn| {
+            let destroyed = member.write_in_steps(caller, move |txn| {
                 txn.require_all(Right::Write, SESSIONS)?;
                 sessions::end(txn, &id)
             });
-            member.write(caller, &destroy).await.map(|_| Page::json(&true))
+            destroyed.await.map(|()| Page::json(&true))
         }
         Call::Agent(change) => {
             member.write(caller, &work(move |txn| change.run(txn))).await.map(|_| empty)
         }
-        Call::Catalog(change) => {
-            member.write(caller, &work(move |txn| change.run(txn))).await.map(|_| Page::json(&true))
-        }
+        Call::Catalog(change) => member
+            .write_in_steps(caller, move |txn| change.run(txn))
+            .await
+            .map(|()| Page::json(&true)),
         Call::Heartbeat(heartbeat) => {
             record_heartbeat(member, caller, heartbeat).await.map(|()| empty)
         }
@@ -244,8 +245,13 @@ async fn transact<B: MemberApi>(
         for (at, operation) in operations.iter().enumerate() {
             let what = match operation.run(txn) {
                 Ok(Ok(yielded)) => {
+                    // A list has counted its values, and a single key has not.
+                    let is_list = operation.verb == Verb::GetTree;
+                    let bytes = |entry: &Entry| {
+                        entry.json_bytes() + if is_list { 0 } else { entry.value.len() }
+                    };
+                    txn.expect_answer(yielded.iter().map(bytes).sum())?;
                     entries.extend(yielded);
-                    txn.check_proportion()?;
                     continue;
                 }
                 Ok(Err(Failure::Condition(text) | Failure::Session(text))) => text,
@@ -259,10 +265,12 @@ async fn transact<B: MemberApi>(
         }
         if !errors.is_empty() {
             txn.roll_back();
+            entries.clear();
         }
         Ok((entries, errors, is_denied))
     });
-    let ((mut entries, errors, is_denied), revision) = member.write(caller, &all).await?;
+    let ((mut entries, errors, is_denied), revision, _memory) =
+        member.write_keeping_memory(caller, &all).await?;
     if is_denied {
         let user = member.user_of(caller).await;
         member.audit_refusal(caller, user, TXN_LINE, &Error::PermissionDenied);
@@ -279,7 +287,9 @@ async fn transact<B: MemberApi>(
     }
     entries.iter_mut().for_each(|entry| entry.commit(revision));
     let results = Array(entries.iter().map(|entry| json!({"KV": entry})));
-    Ok(Page::json(&Success { errors: (), results }))
+    let mut body = Vec::with_capacity(entries.iter().map(Entry::json_bytes).sum());
+    serde_json::to_writer(&mut body, &Success { errors: (), results }).expect("memory takes it");
+    Ok(Page::of_json(body))
 }
 
 /// Creates a session with a random ID. The ID is drawn before the transaction, so that every run
@@ -342,15 +352,16 @@ async fn renew<B: MemberApi>(member: &Member<B>, lease: i64) -> Result<bool> {
     Ok(member.api.renew_leases(vec![lease]).await?.iter().all(Option::is_some))
 }
 
-/// Indents a JSON body for `?pretty`. A large body stays as it is, because no person will read it,
+/// Whether `?pretty` indents the page. A large body stays as it is, because no person will read it,
 /// and an indented copy could not be shared between responses.
-fn indent(page: &mut Page) {
-    if page.content_type == Page::JSON
-        && page.body.len() < 8 * SMALL_BYTES
-        && let Ok(value) = serde_json::from_slice::<Value>(&page.body)
-    {
-        page.body = format!("{value:#}\n").into();
-    }
+fn may_indent(page: &Page) -> bool {
+    page.content_type == Page::JSON && page.body.len() < 8 * SMALL_BYTES
+}
+
+/// Indents a body of JSON, within the memory for responses.
+async fn indent(caller: &Caller, body: Bytes) -> Bytes {
+    let indented = ResponseMemory::build(&caller.share, |out| write_indented(out, &body)).await;
+    indented.unwrap_or(body)
 }
 
 /// Charges a large body to the limiter until it is sent. A body that many responses share is

@@ -21,6 +21,9 @@ use crate::state::paths::Kind;
 use crate::state::records::{Node, Status};
 use crate::state::sessions::Session;
 
+/// The most tags in a query. Each is compared with all tags of each instance.
+const TAGS_MAX: usize = 64;
+
 /// The unsupported parts of Consul's API: the prefixes of their paths below `/v1/`, and the
 /// feature's name for the error. The first match counts, so `agent` comes last.
 const UNSUPPORTED: [(&[&str], &str); 9] = [
@@ -189,13 +192,13 @@ impl Request<'_> {
             ("session", "node") => Query::SessionsOfNode(named("node name")?),
             ("catalog", "datacenters") => return report(Report::Datacenters),
             ("catalog", "services") => Query::Services(nodes),
-            ("catalog", "service") => Query::Instances(self.selection(named("service name")?)),
+            ("catalog", "service") => Query::Instances(self.selection(named("service name")?)?),
             ("catalog", "nodes") => Query::Nodes(nodes),
             ("catalog", "node" | "node-services") => {
                 Query::Node { node: named("node name")?, is_by_id: endpoint == "node" }
             }
             ("health", "service") => Query::Health {
-                selection: self.selection(named("service name")?),
+                selection: self.selection(named("service name")?)?,
                 only_passing: self.parameters.flag("passing")? == Some(true),
             },
             ("health", "checks") => Query::ChecksOfService(named("service name")?, nodes),
@@ -225,10 +228,13 @@ impl Request<'_> {
         self.query(query).map(Some)
     }
 
-    fn selection(&self, service: String) -> Selection {
-        let tags =
-            self.parameters.all("tag").filter(|tag| !tag.is_empty()).map(str::to_owned).collect();
-        Selection { service, tags, nodes: self.parameters.node_filter() }
+    fn selection(&self, service: String) -> Result<Selection> {
+        let tags = self.parameters.all("tag").filter(|tag| !tag.is_empty());
+        let tags: Vec<_> = tags.map(str::to_owned).collect();
+        if tags.len() > TAGS_MAX {
+            return Err(Error::bad_request(format!("A query may name at most {TAGS_MAX} tags")));
+        }
+        Ok(Selection { service, tags, nodes: self.parameters.node_filter() })
     }
 
     /// Parses the `path` after `/v1/agent/health/`. Returns `None` if the path has no route.

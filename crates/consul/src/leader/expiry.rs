@@ -11,8 +11,8 @@ use jangada_store::MemberApi;
 
 use super::{INTERVAL, pause_after};
 use crate::error::Result;
-use crate::member::{Caller, Member, Work, work};
-use crate::state::paths::{ALIVE, DELAYS, NODES, SESSIONS};
+use crate::member::{Member, Work, work};
+use crate::state::paths::{ALIVE, DELAYS, NODES, SESSIONS, TIMERS};
 use crate::state::records::{Check, Node, Status};
 use crate::state::sessions::Session;
 use crate::state::{catalog, kv, sessions, timers};
@@ -29,7 +29,7 @@ const WRITES_AT_ONCE: usize = 64;
 /// [`Member::tick`], but only the leader writes.
 pub(crate) async fn expire<B: MemberApi>(member: &Member<B>) {
     let api = &member.api;
-    let alive = Span::below(ALIVE);
+    let spans = [ALIVE, TIMERS].map(Span::below);
     // The revision up to which all expired timers are handled. 0 forces another pass.
     let mut handled_revision = 0;
     let mut last_cleanup = api.now();
@@ -43,8 +43,8 @@ pub(crate) async fn expire<B: MemberApi>(member: &Member<B>) {
         }
         let began = api.now();
         let revision = api.store().read().revision();
-        let has_changed =
-            handled_revision == 0 || alive.has_changed(&api.store().read(), handled_revision);
+        let has_changed = handled_revision == 0
+            || spans.iter().any(|span| span.has_changed(&api.store().read(), handled_revision));
         handled_revision = revision;
         if has_changed && let Err(error) = for_each(member, timers::expired, end_timer).await {
             member.warn_of_failed_update(&error);
@@ -67,14 +67,14 @@ async fn for_each<B: MemberApi>(
     find: fn(&mut Transaction<'_>) -> Result<Vec<String>>,
     change: fn(&mut Transaction<'_>, &str) -> Result<()>,
 ) -> Result<()> {
-    let caller = Caller::MEMBER;
-    let names = member.read(&caller, &work(find)).await?;
+    let caller = &member.itself;
+    let names = member.read(caller, &work(find)).await?;
     let changes: Vec<Work<()>> =
         names.into_iter().map(|name| work(move |txn| change(txn, &name))).collect();
     let mut outcome = Ok(());
     for changes in changes.chunks(WRITES_AT_ONCE) {
         member.leads_in().ok_or(jangada_ops::RequestError::NotLeader)?;
-        let writes: Vec<_> = changes.iter().map(|change| member.write(&caller, change)).collect();
+        let writes: Vec<_> = changes.iter().map(|change| member.write(caller, change)).collect();
         // A write that fails, perhaps for lack of space, must not hold up the others.
         outcome = join_all(writes)
             .await
@@ -92,7 +92,10 @@ fn end_timer(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
         return Ok(());
     }
     if path.starts_with(SESSIONS) {
-        txn.record::<Session>(path)?.map_or(Ok(()), |session| sessions::end(txn, &session.id))?;
+        // That stops the timer once no lock is left, which may take further passes.
+        if let Some(session) = txn.record::<Session>(path)? {
+            return sessions::end(txn, &session.id);
+        }
     } else if let Some(check) =
         txn.record::<Check>(path)?.filter(|check| check.status != Status::Critical)
     {

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use super::probes::{Outcome, Prober};
 use super::{INTERVAL, pause_after};
 use crate::error::Result;
-use crate::member::{Caller, Consistency, Member, work};
+use crate::member::{Consistency, Member, work};
 use crate::state::catalog;
 use crate::state::paths::{CHECKS, Kind};
 use crate::state::records::{Check, Probe, Source, Status};
@@ -105,7 +105,7 @@ impl<B: MemberApi> Schedule<B> {
             }
             Ok(checks)
         });
-        let listed = self.member.read(&Caller::MEMBER, &list).await?;
+        let listed = self.member.read(&self.member.itself, &list).await?;
         let mut before = std::mem::take(&mut self.checks);
         for (path, changed) in listed {
             let old = before.remove(&path);
@@ -181,7 +181,7 @@ impl<B: MemberApi> Schedule<B> {
                     .run(txn)
                     .map(|()| true)
             });
-            match self.member.write(&Caller::MEMBER, &remove).await {
+            match self.member.write(&self.member.itself, &remove).await {
                 Ok((true, _)) => {
                     let Check { node, service_id, id, .. } = &check.value;
                     tracing::info!(
@@ -253,16 +253,16 @@ impl<B: MemberApi> ProbeTask<B> {
             }
             Ok(must_write)
         });
-        let caller = Caller::MEMBER;
+        let caller = &self.member.itself;
         // Most probes change nothing. A local dry run finds that out without a read barrier.
-        if !self.member.read(&caller, &change).await? {
+        if !self.member.read(caller, &change).await? {
             return Ok(());
         }
         // A leader that is cut off sees all its probes fail, and must not forward those results to
         // its successor. So it first confirms that it still leads in the same term.
         self.member.catch_up(Consistency::Linearizable).await?;
         if self.member.leads_in() == Some(self.term) {
-            self.member.write(&caller, &change).await?;
+            self.member.write(caller, &change).await?;
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use jangada_kv::KvError;
-use jangada_listen::{Resource, ResponseMemory, Share};
+use jangada_listen::{Limiter, Limits, Resource, ResponseMemory, Share};
 use jangada_ops::audit::AuditLog;
 use jangada_ops::{RequestError, Startup};
 use jangada_store::MemberApi;
@@ -47,6 +47,9 @@ pub(crate) struct Member<B> {
     pub(crate) api: B,
     pub(crate) settings: Arc<Settings>,
     pub(crate) metrics: Arc<Metrics>,
+    /// The caller of the leader's background work, which no role restricts. It has a limiter of its
+    /// own, so that no client can keep a session from expiring.
+    pub(crate) itself: Caller,
     spawn: Box<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>,
     audit_log: Option<AuditLog>,
     views: Views,
@@ -77,10 +80,6 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// The caller of the leader's background work, which no role or limit restricts.
-    pub(crate) const MEMBER: Caller =
-        Caller { identity: Identity::Member, remote: None, share: Share::UNLIMITED };
-
     /// Returns an anonymous caller. A request with a token replaces the identity later.
     pub(crate) fn new(remote: SocketAddr, share: Share) -> Caller {
         Caller { identity: Identity::Anonymous, remote: Some(remote), share }
@@ -117,7 +116,9 @@ impl<B: MemberApi> Member<B> {
     ) -> Member<B> {
         let views = Views::new(settings.cache_bytes);
         let leader_seen_ms = AtomicU64::new(api.now().as_millis() as u64);
+        let share = Limiter::new(&Limits::least()).local_share();
         Member {
+            itself: Caller { identity: Identity::Member, remote: None, share },
             api,
             settings: Arc::new(settings),
             metrics,
@@ -210,7 +211,8 @@ impl<B: MemberApi> Member<B> {
     async fn run<T: Send + 'static>(&self, caller: &Caller, work: &Work<T>) -> (Result<T>, Plan) {
         let mut runs = 1;
         let memory = ResponseMemory::new(&caller.share);
-        let mut budget = Budget { has_thread: false, memory, time_ms: None };
+        let is_limited = caller.identity != Identity::Member;
+        let mut budget = Budget { has_thread: false, memory, is_limited, time_ms: None };
         loop {
             let (result, plan);
             (result, plan, budget) = match budget.has_thread {
@@ -271,6 +273,8 @@ fn run_once<T>(
 ) -> (Result<T>, Plan, Budget) {
     let mut txn = Transaction::begin(store, &mut budget);
     let result = txn.identify(identity).and_then(|()| work(&mut txn));
+    // The last writes have not been counted yet.
+    let result = result.and_then(|result| txn.check_budget().map(|()| result));
     let plan = txn.finish();
     (result, plan, budget)
 }

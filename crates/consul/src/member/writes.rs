@@ -18,14 +18,14 @@ use std::time::Duration;
 
 use jangada_kv::auth::{AuthInfo, ROOT_USER};
 use jangada_kv::{Command, CommandResponse, KvError, LeaseCommand, Reply};
-use jangada_listen::Resource;
+use jangada_listen::{Resource, ResponseMemory};
 use jangada_ops::RequestError;
 use jangada_store::{MemberApi, quota};
 
 use super::audit::Audited;
-use super::{Caller, Consistency, Member, Work};
+use super::{Caller, Consistency, Member, Work, work};
 use crate::error::{Error, Result};
-use crate::storage::Plan;
+use crate::storage::{Plan, Transaction};
 
 /// For how long a write is retried after conflicts, and also how long a proposal waits for room in
 /// the leader's queue. It equals the default timeout of the member's requests.
@@ -43,6 +43,29 @@ impl<B: MemberApi> Member<B> {
         caller: &Caller,
         work: &Work<T>,
     ) -> Result<(T, i64)> {
+        self.write_keeping_memory(caller, work)
+            .await
+            .map(|(result, revision, _)| (result, revision))
+    }
+
+    /// Runs `change` as a transaction, and again for as long as it leaves a removal
+    /// [unfinished](Transaction::is_unfinished).
+    pub(crate) async fn write_in_steps(
+        &self,
+        caller: &Caller,
+        change: impl Fn(&mut Transaction<'_>) -> Result<()> + Send + Sync + 'static,
+    ) -> Result<()> {
+        let step = work(move |txn| change(txn).map(|()| txn.is_unfinished()));
+        while self.write(caller, &step).await?.0 {}
+        Ok(())
+    }
+
+    /// As [`Member::write`], but also returns the transaction's memory, for a result that is large.
+    pub(crate) async fn write_keeping_memory<T: Send + 'static>(
+        &self,
+        caller: &Caller,
+        work: &Work<T>,
+    ) -> Result<(T, i64, Option<ResponseMemory>)> {
         let deadline = self.api.now() + WRITE_TIMEOUT;
         // The ID and TTL of each lease that was granted for an earlier run, so that a retry can
         // reuse it. Leases that stay unused simply expire.
@@ -50,18 +73,21 @@ impl<B: MemberApi> Member<B> {
         // Whether this member has applied all writes that were acknowledged before this request.
         let mut is_current = false;
         loop {
-            let (result, plan) = self.run(caller, work).await;
+            let (result, mut plan) = self.run(caller, work).await;
+            let memory = plan.memory.take();
             match result {
                 Ok(result) if plan.has_writes() => {
                     if let Some(revision) = self.commit(caller, plan, &mut leases).await? {
-                        return Ok((result, revision));
+                        return Ok((result, revision, memory));
                     }
                     self.metrics.conflicts.increment();
                     if deadline < self.api.now() {
                         return Err(RequestError::Busy.into());
                     }
                 }
-                result if is_current => return result.map(|result| (result, plan.revision)),
+                result if is_current => {
+                    return result.map(|result| (result, plan.revision, memory));
+                }
                 _ => self.catch_up(Consistency::Linearizable).await?,
             }
             // A refused proposal is as good as a read barrier here: this member has applied the

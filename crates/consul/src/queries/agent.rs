@@ -109,7 +109,6 @@ pub(super) fn health(
         let health = health.unwrap_or(Health::Checked(Status::Passing));
         worst = worst.max(Some(health));
         found.push((instance, health, tags.show(txn, checks, &NodeFilter::default())?));
-        txn.check_proportion()?;
     }
     let status = worst.map_or(StatusCode::NOT_FOUND, Health::http_status);
     let reason = worst.map_or("not found", Health::name);

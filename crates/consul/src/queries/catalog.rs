@@ -18,6 +18,12 @@ use crate::state::paths::{self, CHECKS, Kind, NODES, SERVICES};
 use crate::state::records::{Check, Instance, Node, Status};
 use crate::storage::{Right, Stored, Transaction};
 
+/// The memory of a string in a set or a map, without its bytes.
+const TEXT_BYTES: usize = 64;
+
+/// The memory of a set with few strings, and its place in a map.
+const SET_BYTES: usize = 384;
+
 impl NodeFilter {
     fn matches(&self, node: &Node) -> bool {
         let has = |(key, value)| node.meta.as_ref().and_then(|meta| meta.get(key)) == Some(value);
@@ -162,11 +168,30 @@ pub(super) fn health(
 /// Returns the name of each service, with the tags of all its instances on the matching nodes.
 pub(super) fn services(txn: &mut Transaction<'_>, nodes: &NodeFilter) -> Result<Page> {
     let mut services = BTreeMap::<String, BTreeSet<String>>::new();
-    for instance in txn.records::<Instance>(SERVICES)? {
-        if may_read(txn, &instance)? && nodes.admits(txn, &instance.node)? {
-            services.entry(instance.value.service).or_default().extend(instance.value.tags);
+    let mut admitted = BTreeMap::new();
+    // The answer is small even for a large catalog, whose instances need not fit into memory.
+    txn.for_each_record::<Instance>(SERVICES, |txn, instance| {
+        if !may_read(txn, &instance)? {
+            return Ok(0);
         }
-    }
+        let Instance { node, service, tags, .. } = instance.value;
+        let mut kept_bytes = 0;
+        if !admitted.contains_key(&node) {
+            kept_bytes += TEXT_BYTES + node.len();
+            admitted.insert(node.clone(), nodes.admits(txn, &node)?);
+        }
+        if admitted[&node] {
+            let known = services.entry(service).or_insert_with_key(|name| {
+                kept_bytes += SET_BYTES + name.len();
+                BTreeSet::new()
+            });
+            for tag in tags {
+                let bytes = TEXT_BYTES + tag.len();
+                kept_bytes += if known.insert(tag) { bytes } else { 0 };
+            }
+        }
+        Ok(kept_bytes)
+    })?;
     Page::render(txn, &services)
 }
 

@@ -3,7 +3,7 @@
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use crate::state::records::{Check, Instance, Node, Protocol, Source, Status};
+use crate::state::records::{Check, Instance, Node, Protocol, Source, Status, fits_definition};
 use crate::state::sessions::{SERF_HEALTH, Session};
 use crate::storage::Stored;
 
@@ -125,7 +125,11 @@ fn no_proxy() -> Value {
 /// is left out.
 pub(super) fn check(check: &Stored<Check>, tags: &[String]) -> Value {
     let (kind, definition) = match &check.source {
-        Source::Catalog { definition } => ("", definition.clone()),
+        Source::Catalog { definition } => {
+            // A client of etcd can store any text.
+            let text = Some(definition).filter(|text| fits_definition(text));
+            ("", text.and_then(|text| text.parse().ok()).unwrap_or_else(|| json!({})))
+        }
         Source::Maintenance => ("maintenance", json!({})),
         Source::Ttl { .. } => ("ttl", json!({})),
         Source::Probe(probe) => match probe.protocol {
@@ -160,7 +164,7 @@ pub(super) fn serf_health(node: &Stored<Node>) -> Option<Stored<Check>> {
             name: "Serf Health Status".to_owned(),
             status: Status::Passing,
             output: "There are no agents, so this check always passes".to_owned(),
-            source: Source::Catalog { definition: json!({}) },
+            source: Source::Catalog { definition: String::new() },
             ..Check::default()
         })
     })

@@ -123,7 +123,7 @@ impl Page {
         txn.render(value).map(Page::of_json)
     }
 
-    fn of_json(mut body: Vec<u8>) -> Page {
+    pub(crate) fn of_json(mut body: Vec<u8>) -> Page {
         // The cache counts only the body's length, so the body must not keep spare capacity.
         body.shrink_to_fit();
         Page { content_type: Page::JSON, ..Page::text(StatusCode::OK, body) }

@@ -114,6 +114,9 @@ impl Registration {
         if id.is_empty() {
             return Ok(check.clone());
         }
+        if let Some(own) = self.instance.as_ref().filter(|own| own.id == *id) {
+            return Ok(Check { service_name: own.service.clone(), ..check.clone() });
+        }
         match on_node::<Instance>(txn, Kind::Service, node, id)? {
             Some(instance) => Ok(Check { service_name: instance.value.service, ..check.clone() }),
             None if self.node.is_agent => {
@@ -282,18 +285,35 @@ fn erase_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
 }
 
 /// Removes a node with its instances and checks, and ends its sessions. As in Consul, the user
-/// needs only the right to the node.
+/// needs only the right to the node. A node with very many of them takes several transactions.
 fn remove_node(txn: &mut Transaction<'_>, node: &str) -> Result<()> {
     let path = paths::node(node);
     txn.require(Right::Write, &path)?;
-    all_on_node(txn, Kind::Service, node)?
-        .iter()
-        .try_for_each(|instance| erase_instance(txn, instance))?;
-    all_on_node(txn, Kind::Check, node)?.iter().try_for_each(|check| erase_check(txn, check))?;
-    if txn.get(&path)?.is_some() {
+    let bound = paths::bound_to(&path);
+    let is_empty = erase_all(txn, Kind::Service, node, erase_instance)?
+        && erase_all(txn, Kind::Check, node, erase_check)?
+        && txn.remove_in_steps(&bound, |txn, entry| {
+            txn.delete(&entry.path_after(""));
+            sessions::end(txn, &entry.path_after(&bound))
+        })?;
+    if is_empty && txn.get(&path)?.is_some() {
         txn.delete(&path);
     }
-    sessions::end_bound_to(txn, &path)
+    Ok(())
+}
+
+/// Erases the instances or the checks of `node`. Returns false if some are left for another
+/// transaction.
+fn erase_all<T: Record>(
+    txn: &mut Transaction<'_>,
+    kind: Kind,
+    node: &str,
+    erase: fn(&mut Transaction<'_>, &T) -> Result<()>,
+) -> Result<bool> {
+    txn.remove_in_steps(&kind.of_node(node), |txn, entry| {
+        txn.delete(&entry.path_after(""));
+        indexed::<T>(txn, &entry)?.map_or(Ok(()), |record| erase(txn, &record))
+    })
 }
 
 /// Whether `node` was created implicitly for a caller, and has no instances or checks left.

@@ -13,8 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use super::paths::{self, DELAYS, KV, META};
 use super::sessions::{self, Behavior};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::storage::{Record, Right, Row, Transaction, UNCOMMITTED};
+
+/// The longest key that can be locked. The command that ends its session names it seven times.
+const LOCKED_KEY_BYTES_MAX: usize = 16 << 10;
 
 /// The flags and the lock of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -62,6 +65,12 @@ impl Entry {
 
     fn without_value(self) -> Entry {
         Entry { value: Bytes::new(), ..self }
+    }
+
+    /// Returns about how many bytes the entry takes as JSON.
+    pub(crate) fn json_bytes(&self) -> usize {
+        const FIELDS_BYTES: usize = 160;
+        FIELDS_BYTES + self.key.len() + self.session.len() + self.value.len().div_ceil(3) * 4
     }
 
     /// Replaces the [`UNCOMMITTED`] indexes by `revision`, at which the transaction was applied.
@@ -132,6 +141,10 @@ impl Operation {
             | Verb::CheckSession(_)
             | Verb::CheckNotExists => txn.require(Right::Read, &path)?,
             _ => txn.require(Right::Write, &path)?,
+        }
+        if matches!(verb, Verb::Lock(_)) && key.len() > LOCKED_KEY_BYTES_MAX {
+            let text = format!("A key that is locked has at most {LOCKED_KEY_BYTES_MAX} bytes");
+            return Err(Error::bad_request(text));
         }
         // A plain put does not depend on the old value, so concurrent puts need not conflict.
         let row = if *verb == Verb::Set { txn.peek(&path)? } else { txn.get(&path)? };
@@ -316,8 +329,8 @@ fn delete_tree(txn: &mut Transaction<'_>, prefix: &str) -> Result<()> {
     // The list is only peeked at, so that concurrent writes below the prefix cause no conflict. A
     // key that is locked meanwhile stays in its session's `held/` list. That is harmless, because
     // `revoke_lock` checks who holds a key.
-    for meta in txn.peek_list(&format!("{META}{prefix}"))?.iter().filter_map(Row::parse::<Meta>) {
-        if !meta.session.is_empty() {
+    for row in txn.peek_list(&format!("{META}{prefix}"))? {
+        if let Some(meta) = txn.parse::<Meta>(&row)?.filter(|meta| !meta.session.is_empty()) {
             txn.delete(&(paths::held_by(&meta.session) + &meta.path_after(META)));
         }
     }

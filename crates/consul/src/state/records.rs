@@ -7,7 +7,19 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::paths;
-use crate::storage::Record;
+use crate::storage::{Record, count_json_values};
+
+/// The longest definition of a check in the catalog, in bytes.
+const DEFINITION_BYTES_MAX: usize = 16 << 10;
+/// The most values in such a definition.
+const DEFINITION_VALUES_MAX: usize = 256;
+
+/// Whether the JSON in `text` is small enough for the definition of a check in the catalog. It is
+/// parsed each time that the check is shown.
+pub(crate) fn fits_definition(text: &str) -> bool {
+    text.len() <= DEFINITION_BYTES_MAX
+        && count_json_values(text.as_bytes()) <= DEFINITION_VALUES_MAX
+}
 
 /// Pairs of names and values, such as the metadata of a node.
 pub(crate) type Labels = BTreeMap<String, String>;
@@ -190,8 +202,9 @@ impl Check {
 #[serde(rename_all_fields = "PascalCase")]
 pub(crate) enum Source {
     /// The program that has registered the check through `/v1/catalog/` sets the status. The
-    /// definition is only stored for that program, and no member runs it.
-    Catalog { definition: serde_json::Value },
+    /// definition is only stored for that program, and no member runs it. It is the text of
+    /// its JSON, which takes a fraction of the memory of a parsed value.
+    Catalog { definition: String },
     /// The check marks a maintenance, and is critical for as long as it exists.
     #[default]
     Maintenance,

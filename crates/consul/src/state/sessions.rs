@@ -13,6 +13,9 @@
 //! ```
 //!
 //! A lock that its holder releases has no delay.
+//!
+//! A session may hold more locks than one transaction can release. That transaction then leaves it
+//! like a session whose TTL has run out: it counts as ended, and the leader releases the rest.
 
 use std::time::Duration;
 
@@ -35,6 +38,9 @@ const TTL_FACTOR: u64 = 2;
 /// The longest lock-delay that takes effect, as in Consul.
 const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
+/// The most sessions that depend on one check. All end in the transaction that fails the check.
+const SESSIONS_OF_CHECK_MAX: i64 = 1024;
+
 /// The stored record of a session.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -56,6 +62,9 @@ pub(crate) struct Session {
     pub(crate) service_checks: Vec<String>,
     /// The paths of the session's node and checks. Each has an entry for the session in `bound/`.
     pub(crate) bound_to: Vec<String>,
+    /// Whether the session has ended, but still holds some locks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_ending: bool,
 }
 
 /// What becomes of a session's keys when it ends.
@@ -98,6 +107,13 @@ pub(crate) fn create(txn: &mut Transaction<'_>, session: &Session, own_node: &st
             Some(check) if check.status == Status::Critical => {
                 return Err(Error::failed(format!("Check '{id}' is in critical state")));
             }
+            Some(check)
+                if txn.peek_count(&paths::bound_to(&check.path()))? >= SESSIONS_OF_CHECK_MAX =>
+            {
+                return Err(Error::bad_request(format!(
+                    "Check '{id}' has {SESSIONS_OF_CHECK_MAX} sessions; destroy some, or use a TTL"
+                )));
+            }
             Some(check) => bound_to.push(check.path()),
         }
     }
@@ -110,7 +126,7 @@ pub(crate) fn create(txn: &mut Transaction<'_>, session: &Session, own_node: &st
 }
 
 /// Returns the session `id`, with its lease if it has a TTL. Returns `None` if the session does not
-/// exist, or if its TTL has run out and the leader has yet to end it.
+/// exist, or if it is over and the leader has yet to release its locks.
 pub(crate) fn live(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -118,7 +134,8 @@ pub(crate) fn live(
     let path = paths::session(id);
     let Some(session) = txn.record::<Session>(&path)? else { return Ok(None) };
     let lease = timers::lease(txn, &path)?;
-    Ok((lease.is_some() || session.ttl_ms().is_none()).then_some((session, lease)))
+    let is_live = !session.is_ending && (lease.is_some() || session.ttl_ms().is_none());
+    Ok(is_live.then_some((session, lease)))
 }
 
 /// Ends a session if it exists, and releases or deletes its keys.
@@ -127,10 +144,16 @@ pub(crate) fn end(txn: &mut Transaction<'_>, id: &str) -> Result<()> {
     let Some(session) = txn.record::<Session>(&path)? else { return Ok(()) };
     let delay = Duration::from_nanos(session.lock_delay).min(LOCK_DELAY_MAX);
     let held = paths::held_by(id);
-    for row in txn.list_keys(&held)? {
+    let has_released_all = txn.remove_in_steps(&held, |txn, row| {
         let key = row.path_after(&held);
         txn.delete(&format!("{held}{key}"));
-        kv::revoke_lock(txn, &key, id, session.behavior, delay)?;
+        kv::revoke_lock(txn, &key, id, session.behavior, delay)
+    })?;
+    if !has_released_all {
+        if !session.is_ending {
+            txn.put_record(&path, &Session { is_ending: true, ..session.value });
+        }
+        return timers::expire(txn, &path);
     }
     for bound in &session.bound_to {
         txn.delete(&(paths::bound_to(bound) + id));

@@ -31,6 +31,12 @@ pub(crate) fn stop(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
     txn.delete_leased(&format!("{ALIVE}{path}"))
 }
 
+/// Makes the TTL of the record at `path` run out at once, whether or not it has one.
+pub(super) fn expire(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
+    txn.put(&format!("{TIMERS}{path}"), "");
+    txn.delete_leased(&format!("{ALIVE}{path}"))
+}
+
 /// Returns the lease of the record at `path`, or `None` if its TTL has run out or it has none.
 pub(crate) fn lease(txn: &mut Transaction<'_>, path: &str) -> Result<Option<i64>> {
     Ok(txn.get(&format!("{ALIVE}{path}"))?.map(|row| row.lease))

@@ -12,6 +12,7 @@
 //!    `peek_list`.
 
 mod access;
+mod json;
 mod plan;
 mod spans;
 mod transaction;
@@ -20,6 +21,7 @@ use bytes::Bytes;
 use jangada_kv::ReadHandle;
 
 pub(crate) use access::{Identity, Right};
+pub(crate) use json::{count_json_values, write_indented};
 pub(crate) use plan::Plan;
 pub(crate) use spans::{Span, Spans};
 pub(crate) use transaction::{Budget, Record, Row, Stored, Transaction, UNCOMMITTED};
@@ -36,9 +38,7 @@ fn key_of(path: &str) -> Bytes {
 #[must_use]
 pub fn is_in_use(store: &ReadHandle) -> bool {
     ["check/", "timer/"].into_iter().any(|prefix| {
-        let Span { start: key, end: range_end } = Span::below(prefix);
-        let count =
-            jangada_kv::RangeRequest { key, range_end, count_only: true, ..Default::default() };
+        let count = jangada_kv::RangeRequest { count_only: true, ..Span::below(prefix).request() };
         store.range(&count).1.is_ok_and(|response| response.count > 0)
     })
 }

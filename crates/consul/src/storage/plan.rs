@@ -34,13 +34,15 @@ pub(crate) struct Plan {
     pub(crate) user: Option<AuthInfo>,
     /// The leases that lose their keys when the writes are applied, and can then be revoked.
     pub(crate) unused_leases: Vec<i64>,
+    /// Whether a removal has stopped early.
+    pub(super) is_unfinished: bool,
     pub(super) reads: Vec<Read>,
     /// The last write of each key. These writes take effect after the deletions in `cleared`.
     pub(super) writes: BTreeMap<Bytes, Write>,
     /// The ranges that are deleted as a whole.
     pub(super) cleared: Vec<Span>,
     /// The memory of the transaction's reads and of its result, which counts while the plan exists.
-    pub(super) memory: Option<ResponseMemory>,
+    pub(crate) memory: Option<ResponseMemory>,
 }
 
 /// A read that the transaction's result depends on.

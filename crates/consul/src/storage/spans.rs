@@ -2,7 +2,7 @@
 //! changed.
 
 use bytes::Bytes;
-use jangada_kv::{RangeWatch, ReadGuard, ReadHandle};
+use jangada_kv::{RangeRequest, RangeWatch, ReadGuard, ReadHandle};
 
 use super::key_of;
 
@@ -26,6 +26,12 @@ impl Span {
         // The addition cannot overflow, because UTF-8 never contains the byte 0xff.
         *end.last_mut().expect("the root is not empty") += 1;
         Span { start, end: end.into() }
+    }
+
+    /// Returns the request that reads the span.
+    pub(super) fn request(&self) -> RangeRequest {
+        let (key, range_end) = (self.start.clone(), self.end.clone());
+        RangeRequest { key, range_end, ..RangeRequest::default() }
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::ops::Deref;
+use std::ops::{ControlFlow, Deref};
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -11,6 +11,7 @@ use jangada_listen::{NoRoom, ResponseMemory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::json::count_json_values;
 use super::plan::{Plan, Read, Write};
 use super::spans::Span;
 use super::{ROOT, key_of};
@@ -28,15 +29,22 @@ const INLINE_BYTES_MAX: usize = 64 << 10;
 /// many small reads also use up the budget.
 const KEY_BYTES: usize = 128;
 
-/// How many bytes of memory are reserved for each byte that is read. They hold the stored value,
-/// and what is parsed or copied from it.
+/// How many bytes of memory count for each byte of a key and its overhead. A key is copied into the
+/// row, the record of the read, the comparison and what the caller makes of it.
 const MEMORY_FACTOR: usize = 4;
 
-/// How many bytes a request with an answer may take for each byte of the distinct keys that it
-/// reads, beyond the limiter's total for responses. That is enough to show each key once, so only
-/// an answer that repeats keys can be too large: a transaction that lists one folder many times, or
-/// the health of many instances on a node with many checks.
+/// The memory of a value in a record's JSON once it is parsed, without its text.
+const VALUE_BYTES: usize = 64;
+
+/// How many bytes a request may take for each byte of the distinct keys that it reads, beyond the
+/// limiter's total for responses. That is enough to show each key once, so only a request that
+/// repeats keys can be too large: a transaction that lists one folder many times, or the health of
+/// many instances on a node with many checks.
 const PROPORTION_MAX: usize = 2 * MEMORY_FACTOR;
+
+/// The memory at which a removal of many records commits what it has done, and goes on in another
+/// transaction. That is some hundred records, and a command of about half a megabyte.
+const STEP_BYTES: usize = 4 << 20;
 
 /// The resources that a transaction may use. A transaction that needs more fails with
 /// [`Error::Needs`].
@@ -46,6 +54,9 @@ pub(crate) struct Budget {
     pub(crate) has_thread: bool,
     /// The memory for the transaction's reads and its answer.
     pub(crate) memory: ResponseMemory,
+    /// Whether the transaction is refused if it takes too much of that memory. A client can ask for
+    /// less at once, but the member's own work cannot.
+    pub(crate) is_limited: bool,
     /// The cluster time in Unix milliseconds, or `None` until the transaction has asked for it.
     pub(crate) time_ms: Option<u64>,
 }
@@ -108,7 +119,7 @@ impl Row {
     ///
     /// Roles give rights to keys, so a record that names another key than its own is malformed too.
     /// Otherwise a user could rewrite its own instance to name another's, and then deregister it.
-    pub(crate) fn parse<T: Record>(&self) -> Option<Stored<T>> {
+    fn parse<T: Record>(&self) -> Option<Stored<T>> {
         let record: T = serde_json::from_slice(&self.value).ok()?;
         let is_own = |path: String| self.key.strip_prefix(ROOT.as_bytes()) == Some(path.as_bytes());
         record.own_path().is_none_or(is_own).then(|| self.with(record))
@@ -127,6 +138,11 @@ pub(crate) struct Transaction<'a> {
     repeated_bytes: usize,
     /// The keys that were read, except by a transaction that is still small.
     seen: BTreeSet<Bytes>,
+    /// The memory of the keys, the listed values, the records and the writes so far, in bytes.
+    kept_bytes: usize,
+    /// The memory of what exists only one at a time: the largest slice that was read, or
+    /// the largest record while it is rendered.
+    single_bytes: usize,
     /// The memory of the answer so far, in bytes.
     answer_bytes: usize,
 }
@@ -137,8 +153,19 @@ impl<'a> Transaction<'a> {
         let revision = guard.revision();
         let auth_version = store.auth_version();
         let plan = Plan { revision, auth_version, ..Plan::default() };
-        let seen = BTreeSet::new();
-        Transaction { store, plan, budget, read_bytes: 0, repeated_bytes: 0, seen, answer_bytes: 0 }
+        let (read_bytes, repeated_bytes, seen, kept_bytes, single_bytes, answer_bytes) =
+            Default::default();
+        Transaction {
+            store,
+            plan,
+            budget,
+            read_bytes,
+            repeated_bytes,
+            seen,
+            kept_bytes,
+            single_bytes,
+            answer_bytes,
+        }
     }
 
     pub(crate) fn finish(self) -> Plan {
@@ -177,13 +204,71 @@ impl<'a> Transaction<'a> {
 
     /// Reads and parses the record at `path`. Returns `None` if it is missing or malformed.
     pub(crate) fn record<T: Record>(&mut self, path: &str) -> Result<Option<Stored<T>>> {
-        Ok(self.get(path)?.and_then(|row| row.parse()))
+        self.get(path)?.map_or(Ok(None), |row| self.parse(&row))
     }
 
     /// Returns the well-formed records whose paths begin with `prefix`, in the order of their
     /// paths.
     pub(crate) fn records<T: Record>(&mut self, prefix: &str) -> Result<Vec<Stored<T>>> {
-        Ok(self.list(prefix)?.iter().filter_map(Row::parse).collect())
+        self.list(prefix)?.iter().filter_map(|row| self.parse(row).transpose()).collect()
+    }
+
+    /// Takes the memory for the record in `row`, and parses it. Returns `None` if it is malformed.
+    pub(crate) fn parse<T: Record>(&mut self, row: &Row) -> Result<Option<Stored<T>>> {
+        self.kept_bytes += self.count_record(row);
+        self.check_budget().map(|()| row.parse())
+    }
+
+    /// Calls `visit` for each record that [`Transaction::records`] would return, and keeps none.
+    /// `visit` returns how many bytes it keeps itself. This is only for queries.
+    pub(crate) fn for_each_record<T: Record>(
+        &mut self,
+        prefix: &str,
+        mut visit: impl FnMut(&mut Self, Stored<T>) -> Result<usize>,
+    ) -> Result<()> {
+        self.watch(prefix);
+        self.scan(Span::below(prefix).request(), |txn, row| {
+            txn.count_record(&row);
+            txn.check_budget()?;
+            let kept_bytes = row.parse().map_or(Ok(0), |record| visit(txn, record))?;
+            txn.kept_bytes += kept_bytes;
+            Ok(ControlFlow::Continue(()))
+        })
+        .map(drop)
+    }
+
+    /// Calls `remove` for the stored rows below `prefix`, until the transaction has become
+    /// [large](STEP_BYTES). Returns whether it has reached them all. If not, the transaction is
+    /// [unfinished](Transaction::is_unfinished). `remove` must delete its row, so that the next
+    /// transaction gets further.
+    pub(crate) fn remove_in_steps(
+        &mut self,
+        prefix: &str,
+        mut remove: impl FnMut(&mut Self, Row) -> Result<()>,
+    ) -> Result<bool> {
+        let (span, mut keys) = (Span::below(prefix), Vec::new());
+        let scanned = self.scan(span.request(), |txn, row| {
+            if txn.kept_bytes > STEP_BYTES && txn.plan.has_writes() {
+                return Ok(ControlFlow::Break(()));
+            }
+            keys.push(row.key.clone());
+            let own = txn.with_own_write(row.key.clone(), Some(row));
+            own.map_or(Ok(()), |row| remove(txn, row)).map(ControlFlow::Continue)
+        })?;
+        self.plan.reads.push(Read::Range(span, keys));
+        self.plan.is_unfinished |= scanned.is_break();
+        Ok(scanned.is_continue())
+    }
+
+    /// Whether a removal has stopped early, so that another transaction has to go on with it.
+    pub(crate) fn is_unfinished(&self) -> bool {
+        self.plan.is_unfinished
+    }
+
+    /// Returns how many keys are stored below `prefix`. The read is not recorded.
+    pub(crate) fn peek_count(&self, prefix: &str) -> Result<i64> {
+        let count = RangeRequest { count_only: true, ..Span::below(prefix).request() };
+        Ok(self.store.range(&count).1?.count)
     }
 
     /// Returns the rows whose paths begin with `prefix`, in the order of their paths.
@@ -211,31 +296,37 @@ impl<'a> Transaction<'a> {
     }
 
     pub(crate) fn put(&mut self, path: &str, value: impl Into<Bytes>) {
-        self.plan.writes.insert(key_of(path), Write::Put(value.into()));
+        self.write(path, Write::Put(value.into()));
     }
 
     pub(crate) fn put_record(&mut self, path: &str, record: &impl Serialize) {
-        self.put(path, serde_json::to_vec(record).expect("a record can be written as JSON"));
+        let json = serde_json::to_vec(record).expect("a record can be written as JSON");
+        self.kept_bytes += MEMORY_FACTOR * json.len();
+        self.put(path, json);
     }
 
     /// Writes a key that the store deletes after `ttl_seconds`, unless its lease is renewed.
     pub(crate) fn put_leased(&mut self, path: &str, ttl_seconds: i64) -> Result<()> {
         self.delete_leased(path)?;
-        self.plan.writes.insert(key_of(path), Write::Leased(ttl_seconds));
+        self.write(path, Write::Leased(ttl_seconds));
         Ok(())
     }
 
     /// Gives a stored key a new revision, without sending its value through the log again. The
     /// transaction must not have written the key.
     pub(crate) fn touch(&mut self, path: &str) -> Result<()> {
-        if self.peek(path)?.is_some() {
-            self.plan.writes.insert(key_of(path), Write::Touch);
+        let key = key_of(path);
+        let request = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
+        let since = self.range(request)?.pop().map_or(0, |row| row.create_index);
+        self.plan.reads.push(Read::Existence(key, since));
+        if since != 0 {
+            self.write(path, Write::Touch);
         }
         Ok(())
     }
 
     pub(crate) fn delete(&mut self, path: &str) {
-        self.plan.writes.insert(key_of(path), Write::Delete);
+        self.write(path, Write::Delete);
     }
 
     /// Deletes a key if it exists, and marks its lease to be revoked after the commit.
@@ -251,7 +342,11 @@ impl<'a> Transaction<'a> {
     pub(crate) fn delete_all(&mut self, prefix: &str) {
         let span = Span::below(prefix);
         self.plan.writes.retain(|key, _| !span.contains(key));
-        self.plan.cleared.push(span);
+        // Two prefixes are either apart, or one holds the other. The store visits each key once.
+        if !self.plan.cleared.iter().any(|cleared| cleared.contains(&span.start)) {
+            self.plan.cleared.retain(|cleared| !span.contains(&cleared.start));
+            self.plan.cleared.push(span);
+        }
     }
 
     /// Discards all writes. The reads stay recorded.
@@ -271,15 +366,16 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Fails if the reads and the answer take memory [out of proportion](PROPORTION_MAX).
-    pub(crate) fn check_proportion(&self) -> Result<()> {
-        let own_bytes = PROPORTION_MAX * (self.read_bytes - self.repeated_bytes);
-        if self.memory_bytes().saturating_sub(own_bytes) <= self.budget.memory.total_bytes() {
-            return Ok(());
-        }
-        let text = "The answer repeats the same records too often for the server's memory. Ask \
-                    for less at once, or raise --client-memory.";
-        Err(Error::Refused(StatusCode::PAYLOAD_TOO_LARGE, text.to_owned()))
+    /// Takes `bytes` more of the memory for an answer that the caller writes after the commit.
+    pub(crate) fn expect_answer(&mut self, bytes: usize) -> Result<()> {
+        self.answer_bytes += bytes;
+        self.check_budget()
+    }
+
+    fn write(&mut self, path: &str, write: Write) {
+        // The key is also copied into the command, its entry in the log, and the store.
+        self.kept_bytes += 2 * MEMORY_FACTOR * (KEY_BYTES + path.len());
+        self.plan.writes.insert(key_of(path), write);
     }
 
     /// Reads a key from the store. It neither records the read nor sees the transaction's own
@@ -325,28 +421,43 @@ impl<'a> Transaction<'a> {
         Some(Stored { key, value, create_index, modify_index: UNCOMMITTED, lease: 0 })
     }
 
-    /// Reads a range at the transaction's revision, one slice at a time. On a connection's thread,
-    /// the read fails with [`Need::Thread`] unless the range is a single slice that is in memory.
+    /// Reads the rows of a range at the transaction's revision.
     fn range(&mut self, request: RangeRequest) -> Result<Vec<Row>> {
+        let (is_list, mut rows) = (!request.range_end.is_empty(), Vec::new());
+        let _ = self.scan(request, |txn, row| {
+            if is_list {
+                txn.kept_bytes += MEMORY_FACTOR * (KEY_BYTES + row.key.len()) + row.value.len();
+            }
+            rows.push(row);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        self.check_budget().map(|()| rows)
+    }
+
+    /// Passes the rows of a range to `visit`, one slice at a time, until it breaks. On a
+    /// connection's thread, the read fails with [`Need::Thread`] unless the range is a single slice
+    /// that is in memory.
+    fn scan(
+        &mut self,
+        request: RangeRequest,
+        mut visit: impl FnMut(&mut Self, Row) -> Result<ControlFlow<()>>,
+    ) -> Result<ControlFlow<()>> {
+        self.kept_bytes += MEMORY_FACTOR * (KEY_BYTES + request.key.len());
         let mut slices = RangeSlices::new(RangeRequest { revision: self.plan.revision, ..request });
-        let mut rows = Vec::new();
         loop {
             let slice = match self.budget.has_thread {
                 true => slices.next(self.store)?,
                 false => slices.next_in_memory(self.store).ok_or(Error::Needs(Need::Thread))??,
             };
-            self.read_bytes += KEY_BYTES;
-            for KeyValue { key, value, .. } in &slice {
-                let bytes = KEY_BYTES + key.len() + value.len();
-                self.read_bytes += bytes;
-                if self.read_bytes > INLINE_BYTES_MAX && !self.seen.insert(key.clone()) {
-                    self.repeated_bytes += bytes;
+            self.count_slice(&slice);
+            self.check_budget()?;
+            for row in slice {
+                if visit(self, Row::of(row))?.is_break() {
+                    return Ok(ControlFlow::Break(()));
                 }
             }
-            self.check_budget()?;
-            rows.extend(slice.into_iter().map(Row::of));
             if slices.is_done() {
-                return Ok(rows);
+                return Ok(ControlFlow::Continue(()));
             }
             if !self.budget.has_thread {
                 return Err(Error::Needs(Need::Thread));
@@ -354,18 +465,52 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Fails unless the budget covers what has been read and rendered.
-    fn check_budget(&mut self) -> Result<()> {
-        let bytes = self.read_bytes.max(self.answer_bytes / MEMORY_FACTOR);
-        if bytes > INLINE_BYTES_MAX && !self.budget.has_thread {
-            return Err(Error::Needs(Need::Thread));
+    fn count_slice(&mut self, slice: &[KeyValue]) {
+        let before = self.read_bytes;
+        self.read_bytes += KEY_BYTES;
+        for KeyValue { key, value, .. } in slice {
+            let bytes = KEY_BYTES + key.len() + value.len();
+            self.read_bytes += bytes;
+            match self.read_bytes > INLINE_BYTES_MAX {
+                true if self.seen.insert(key.clone()) => self.kept_bytes += KEY_BYTES,
+                true => self.repeated_bytes += bytes,
+                false => {}
+            }
         }
-        let memory_bytes = self.memory_bytes();
-        self.budget.memory.grow_to(memory_bytes).map_err(|NoRoom| Error::Needs(Need::Memory))
+        self.single_bytes = self.single_bytes.max(self.read_bytes - before);
     }
 
-    fn memory_bytes(&self) -> usize {
-        MEMORY_FACTOR * self.read_bytes + self.answer_bytes
+    /// Counts the record in `row` as one that exists for a moment. Returns the memory that it takes
+    /// once it is parsed.
+    fn count_record(&mut self, row: &Row) -> usize {
+        let bytes = row.value.len() + VALUE_BYTES * count_json_values(&row.value);
+        self.single_bytes = self.single_bytes.max(MEMORY_FACTOR * bytes);
+        bytes
+    }
+
+    /// Fails unless the budget covers what has been read, written and rendered.
+    pub(crate) fn check_budget(&mut self) -> Result<()> {
+        let memory_bytes = self.kept_bytes + self.single_bytes + self.answer_bytes;
+        let work_bytes = self.read_bytes.max(memory_bytes / (2 * MEMORY_FACTOR));
+        if work_bytes > INLINE_BYTES_MAX && !self.budget.has_thread {
+            return Err(Error::Needs(Need::Thread));
+        }
+        let memory = &mut self.budget.memory;
+        let own_bytes =
+            self.single_bytes + PROPORTION_MAX * (self.read_bytes - self.repeated_bytes);
+        let (problem, bytes_max) = match self.budget.is_limited {
+            true if memory_bytes.saturating_sub(own_bytes) > memory.total_bytes() => {
+                ("repeats the same records, or reads very dense ones,", memory.total_bytes())
+            }
+            true if memory_bytes > memory.bytes_max() => ("reads records", memory.bytes_max()),
+            _ => return memory.grow_to(memory_bytes).map_err(|NoRoom| Error::Needs(Need::Memory)),
+        };
+        let text = format!(
+            "The request {problem} for more than {} MiB of the server's memory. Ask for less at \
+             once, such as one folder or one service, or raise --client-memory.",
+            bytes_max >> 20
+        );
+        Err(Error::Refused(StatusCode::PAYLOAD_TOO_LARGE, text))
     }
 }
 
@@ -382,7 +527,6 @@ impl AnswerWriter<'_, '_> {
     fn grow(&mut self, more: usize) -> Result<()> {
         let more = more + self.body.len() / 4 + KEY_BYTES;
         self.txn.answer_bytes = self.body.len() + more;
-        self.txn.check_proportion()?;
         self.txn.check_budget()?;
         self.body.reserve_exact(more);
         Ok(())

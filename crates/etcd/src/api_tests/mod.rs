@@ -1,8 +1,13 @@
 //! The API over a real socket, with an in-memory member.
 
+#[path = "../../../../tests/support/amplification.rs"]
+mod amplification;
 mod auth;
 mod cluster;
 mod connections;
+mod costs;
+#[path = "../../../../tests/support/fake_member.rs"]
+mod fake_member;
 mod health;
 mod http;
 mod kv;

@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes};
 use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use jangada_listen::{Resource, SMALL_BYTES, Share};
+use jangada_listen::{Resource, ResponseMemory, SMALL_BYTES, Share};
 use jangada_store::MemberApi;
 use prost_reflect::MessageDescriptor;
 use tokio::time::Sleep;
@@ -52,9 +52,9 @@ pub(super) async fn unary<B: MemberApi>(
     let message = if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() };
     drop(pieces);
     // Counts while it waits for a processor.
-    let message = context.share.count_response(message);
+    let message = ResponseMemory::count(&context.share, message);
     let text = translator.write(&described.output(), message, [""; 2]).await?;
-    Ok(context.share.count_response(text).into())
+    Ok(ResponseMemory::count(&context.share, text).into())
 }
 
 /// The next bytes of a response; `None` once the call has ended well.
@@ -113,7 +113,7 @@ impl<B: MemberApi> Conversion<B> {
             let convert = move || transcoder.push(&piece, &mut json).map(|()| (transcoder, json));
             (transcoder, json) = context.work_on(bytes, convert).await?;
         }
-        let frame = Frame::data(context.share.count_response(json.into()));
+        let frame = Frame::data(ResponseMemory::count(&context.share, json.into()));
         Ok(Some((frame, Conversion { context, body, input, transcoder, json: Vec::new() })))
     }
 }
@@ -169,7 +169,7 @@ impl LineWriter {
         let is_counted = self.is_watch && bytes >= SMALL_BYTES;
         let _copy = is_counted.then(|| self.share.charge(Resource::Responses, bytes));
         let line = self.translator.write(&self.kind, parts.concat().into(), LINE).await?;
-        Ok(self.share.count_response(line))
+        Ok(ResponseMemory::count(&self.share, line))
     }
 }
 

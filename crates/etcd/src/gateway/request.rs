@@ -449,7 +449,8 @@ mod tests {
         let pieces = text.as_bytes().chunks(piece_bytes).map(Bytes::from_static).collect();
         let kind = described(Method::LeaseKeepAlive).input();
         let body = HttpBody::new(Pieces(pieces));
-        JsonMessages::new(body, kind, 64, OnInvalid::End, Translator::inline(), Share::UNLIMITED)
+        let share = jangada_listen::Limiter::new(&Default::default()).local_share();
+        JsonMessages::new(body, kind, 64, OnInvalid::End, Translator::inline(), share)
     }
 
     async fn ids(mut messages: JsonMessages) -> (Vec<i64>, Option<String>) {

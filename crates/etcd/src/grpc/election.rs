@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::Response;
 use jangada_kv::{DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest};
-use jangada_listen::Grant;
+use jangada_listen::ResponseMemory;
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -135,7 +135,7 @@ async fn send_leaders<B: MemberApi>(
         if let Some(leader) = first {
             last = Some((leader.key.clone(), leader.mod_revision));
             let response = leader_response(context, revision, leader)?;
-            let response = context.share.count_response(response);
+            let response = ResponseMemory::count(&context.share, response);
             drop(room);
             outbound.send_encoded(response).await?;
         } else {
@@ -151,14 +151,14 @@ async fn holder_with_room<B: MemberApi>(
     context: &Context<B>,
     prefix: &Bytes,
     known: Option<&(Bytes, i64)>,
-) -> Result<((i64, Option<KeyValue>), Grant), ApiError> {
+) -> Result<((i64, Option<KeyValue>), ResponseMemory), ApiError> {
     let is_new = |kv: &KeyValue| known != Some(&(kv.key.clone(), kv.mod_revision));
     let read = || async {
         let (revision, first) = lock_queue::holder(context, prefix).await?;
         Ok((revision, first.filter(is_new)))
     };
     let bytes = |(_, first): &(i64, Option<KeyValue>)| bytes_of(first.as_slice());
-    context.share.read_with_room(read, bytes).await
+    ResponseMemory::for_result(&context.share, read, bytes).await
 }
 
 /// Encodes the response that names a leader.

@@ -16,7 +16,7 @@ use futures_util::stream::poll_fn;
 use http_body::Frame;
 use http_body_util::BodyExt;
 use jangada_kv::{KeyValue, KvError, ListPart, RangeRequest, ReadHandle};
-use jangada_listen::{Grant, Resource, SMALL_BYTES, Share};
+use jangada_listen::{Grant, Resource, ResponseMemory, SMALL_BYTES, Share};
 use jangada_store::MemberApi;
 use prost::encoding::{self, WireType};
 use prost::{Message, encode_length_delimiter, length_delimiter_len};
@@ -192,7 +192,9 @@ impl EncodedResponse {
     /// Counts the response's memory until it has been sent, unless it is small.
     pub(crate) fn counted_in(self, share: &Share) -> EncodedResponse {
         match self {
-            EncodedResponse::Whole(bytes) => EncodedResponse::Whole(share.count_response(bytes)),
+            EncodedResponse::Whole(bytes) => {
+                EncodedResponse::Whole(ResponseMemory::count(share, bytes))
+            }
             small if small.message_bytes() < SMALL_BYTES => small,
             EncodedResponse::Pieces(pieces) => {
                 // Encoding a piece must not wait for memory that the later pieces hold. So the last

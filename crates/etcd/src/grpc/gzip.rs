@@ -14,8 +14,8 @@ use futures_util::stream::{BoxStream, StreamExt, try_unfold};
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use jangada_listen::http2::Incoming;
 use jangada_listen::{Grant, MESSAGE_TIMEOUT, Resource, SMALL_BYTES};
+use jangada_listen::{ResponseMemory, http2::Incoming};
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -256,7 +256,7 @@ async fn compress<B: MemberApi>(
     let prefix = framing::prefix(message.len() - PREFIX_BYTES)?;
     message[..PREFIX_BYTES].copy_from_slice(&prefix);
     message[0] = COMPRESSED;
-    Ok(context.share.count_response(message.into()))
+    Ok(ResponseMemory::count(&context.share, message.into()))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use jangada_kv::{
     Command, CommandResponse, KvError, RangeRequest, RangeResponse, ReadHandle, Reply, RequestOp,
     ResponseOp, TxnRequest, TxnResponse,
 };
-use jangada_listen::{Grant, Resource};
+use jangada_listen::{Grant, Resource, ResponseMemory};
 use jangada_ops::{RequestError, Startup};
 use jangada_store::{MemberApi, quota};
 use tonic::Status;
@@ -93,14 +93,16 @@ const EXAMINED_KEY_BYTES: usize = 256;
 /// Bytes added to the size of each write, for what its log entry adds to the request.
 const WRITE_OVERHEAD_BYTES: usize = 128;
 
-/// The most memory for a transaction's response, or twice the store's size if that is more. Its
-/// ranges may overlap, so a small request could otherwise ask for any amount.
-const TXN_BYTES_MAX: u64 = 64 << 20;
+/// The most memory for a transaction's response on a large machine, unless the store is larger.
+const TXN_BYTES_MAX: usize = 64 << 20;
 
+/// The most memory for a transaction's response: that for all responses, or twice the store's size
+/// if that is more. Its ranges may overlap, so a small request could otherwise ask for any amount.
 fn txn_bytes_max<B: MemberApi>(context: &Context<B>) -> usize {
     // A transaction may read all keys, and then return them again as it deletes them.
     let twice_the_store = context.api.sizes().in_use.saturating_mul(2);
-    usize::try_from(twice_the_store.max(TXN_BYTES_MAX)).unwrap_or(usize::MAX)
+    let total = ResponseMemory::new(&context.share).total_bytes().min(TXN_BYTES_MAX);
+    usize::try_from(twice_the_store).unwrap_or(usize::MAX).max(total)
 }
 
 /// Encodes the response to a deletion or a transaction that was applied at `revision`. Its reads
@@ -120,7 +122,7 @@ async fn respond<B: MemberApi>(
     if let Some(read) = is_short.then(|| deferred.read_in_memory(context.api.store())).flatten() {
         let response = read.map_err(|error| failed(BuildError::Read(error)))?;
         // The values may be copies, which must not be kept during a wait for memory.
-        if let Some(_room) = context.share.try_room_for_response(bytes_of_response(&response)) {
+        if let Ok(_room) = ResponseMemory::try_for(&context.share, bytes_of_response(&response)) {
             return deferred::encode_complete(response, header).map(EncodedResponse::Whole);
         }
     }
@@ -134,7 +136,7 @@ async fn encode_when_room<B: MemberApi>(
     response: CommandResponse,
     header: pb::ResponseHeader,
 ) -> Result<EncodedResponse, Status> {
-    let _room = context.share.room_for_response(bytes_of_response(&response)).await;
+    let _room = ResponseMemory::wait_for(&context.share, bytes_of_response(&response)).await;
     deferred::encode_complete(response, header).map(EncodedResponse::Whole)
 }
 
@@ -247,11 +249,13 @@ pub(crate) fn put<B: MemberApi>(
         let (answer, _room) = match answer {
             CommandResponse::Deferred(_) => {
                 let read = || deferred::complete(context, revision, answer.clone());
-                let read = Box::pin(context.share.read_with_room(read, bytes_of_response));
-                read.await.map(|(answer, room)| (answer, Some(room)))?
+                let read =
+                    Box::pin(ResponseMemory::for_result(&context.share, read, bytes_of_response));
+                read.await?
             }
             complete => {
-                let room = context.share.room_for_response(bytes_of_response(&complete)).await;
+                let room =
+                    ResponseMemory::wait_for(&context.share, bytes_of_response(&complete)).await;
                 (complete, room)
             }
         };
@@ -359,10 +363,12 @@ async fn read_txn<B: MemberApi>(
         Some(Reply { revision, result }) => {
             let response =
                 result.map_err(|error| authorized.confirm(store, ApiError::from(error).into()))?;
-            context.share.try_room_for_response(bytes_of_response(&response)).map(|_room| {
-                count_txn(&context.metrics, &response);
-                deferred::encode_complete(response, header(&context.api, revision))
-            })
+            ResponseMemory::try_for(&context.share, bytes_of_response(&response)).ok().map(
+                |_room| {
+                    count_txn(&context.metrics, &response);
+                    deferred::encode_complete(response, header(&context.api, revision))
+                },
+            )
         }
         None => None,
     };

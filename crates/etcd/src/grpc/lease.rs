@@ -8,6 +8,7 @@ use jangada_kv::auth::{Access, AuthInfo};
 use jangada_kv::{
     Command, CommandResponse, KvError, LEASE_TTL_MAX, Lease, LeaseCommand, LeaseResponse, LeaseUid,
 };
+use jangada_listen::ResponseMemory;
 use jangada_store::{LEASES_ASKED_MAX, MemberApi};
 use tonic::Status;
 
@@ -122,7 +123,7 @@ pub(crate) async fn time_to_live<B: MemberApi>(
         .lease_keys(id)
         .filter(|_| keys)
         .map_or(0, |held| held.map(|key| key.len() + ITEM_BYTES).sum());
-    let _room = context.share.room_for_response(bytes).await;
+    let _room = ResponseMemory::wait_for(&context.share, bytes).await;
     let known = {
         let guard = api.store().read();
         if let Some(user) = &user {
@@ -161,7 +162,7 @@ pub(crate) async fn leases<B: MemberApi>(
     kv::barrier(context).await?;
     let count = context.api.store().read().lease_count();
     context.guard.authorize(&context.api, credentials, Access::Known).await?;
-    let _room = context.share.room_for_response(count * ITEM_BYTES).await;
+    let _room = ResponseMemory::wait_for(&context.share, count * ITEM_BYTES).await;
     let remaining = remaining_times(context).await;
     let authorized = context.guard.authorize(&context.api, credentials, Access::Leases).await?;
     let (revision, mut leases) = {

@@ -18,7 +18,7 @@ use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use jangada_kv::auth::Access;
 use jangada_kv::{KeyValue, RangeRequest, RangeSlices, ReadHandle, SortOrder, SortTarget};
-use jangada_listen::Grant;
+use jangada_listen::ResponseMemory;
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -69,7 +69,7 @@ async fn begin<B: MemberApi>(
     let user = OpenCall::begin(&context.guard, &context.api, credentials, access).await?;
     let examined = context.api.store().read().keys_examined_by(&range) as usize;
     let bytes = examined.saturating_mul(EXAMINED_KEY_BYTES).min(STREAM_BYTES_MAX);
-    let _memory = context.share.room_for_response(bytes).await;
+    let _memory = ResponseMemory::wait_for(&context.share, bytes).await;
     let context = context.clone();
     let next = Some(read_message(&context, RangeSlices::new(range), Vec::new()));
     Ok(RangeStream { context, next, user, key, range_end, _memory })
@@ -102,7 +102,7 @@ struct RangeStream<B> {
     key: Bytes,
     range_end: Bytes,
     /// The memory for the slices and the message that a long stream holds at any time.
-    _memory: Option<Grant>,
+    _memory: ResponseMemory,
 }
 
 type NextMessage = Pin<Box<dyn Future<Output = Result<Message, ApiError>> + Send>>;

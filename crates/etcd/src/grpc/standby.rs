@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use jangada_kv::auth::Access;
 use jangada_kv::{Command, CommandResponse, KeyChange, SourceReport, StandbyCommand};
+use jangada_listen::ResponseMemory;
 use jangada_store::MemberApi;
 use tonic::Status;
 
@@ -46,7 +47,7 @@ pub(crate) async fn step<B: MemberApi>(
         let guard = context.api.store().read();
         guard.lease_keys(list_keys_of_lease).into_iter().flatten().cloned().collect()
     };
-    let _room = context.share.room_for_response(keys.iter().map(Bytes::len).sum()).await;
+    let _room = ResponseMemory::wait_for(&context.share, keys.iter().map(Bytes::len).sum()).await;
     let epoch = epoch.unwrap_or_default();
     framing::encode(&pb::StepResponse { revision, epoch, leases: leases.collect(), keys })
 }

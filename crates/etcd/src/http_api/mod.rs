@@ -7,7 +7,7 @@ mod health;
 use futures_util::future::{BoxFuture, ready};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body::Body as _;
-use jangada_listen::{Transport, host_is_allowed};
+use jangada_listen::{ResponseMemory, Transport, host_is_allowed};
 use jangada_store::MemberApi;
 use serde::Serialize;
 
@@ -144,9 +144,12 @@ const EXPOSITION_BYTES: usize = 128 << 10;
 
 /// Answers `/metrics`, which takes about a millisecond.
 async fn exposition<B: MemberApi>(context: &Context<B>) -> HttpResponse {
-    let _room = context.share.room_for_response(EXPOSITION_BYTES).await;
+    let _room = ResponseMemory::wait_for(&context.share, EXPOSITION_BYTES).await;
     let body = context.metrics.render(&context.api, &context.settings, context.audit_log.as_ref());
-    with_type(jangada_ops::prometheus::CONTENT_TYPE, context.share.count_response(body.into()))
+    with_type(
+        jangada_ops::prometheus::CONTENT_TYPE,
+        ResponseMemory::count(&context.share, body.into()),
+    )
 }
 
 #[cfg(test)]

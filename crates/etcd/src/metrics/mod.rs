@@ -2,7 +2,6 @@
 //! existing dashboards and alerts work.
 
 mod calls;
-mod limiter;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -140,7 +139,7 @@ impl Metrics {
         self.expose_checks(&mut exposition);
         self.promotions.expose(&mut exposition);
         if let Some(limiter) = self.limiter.get() {
-            limiter::expose(&mut exposition, limiter);
+            jangada_ops::prometheus::expose_limits(&mut exposition, limiter);
         }
         if let Some(audit_log) = audit_log {
             audit_log.expose(&mut exposition);

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use jangada_kv::auth::Access;
-use jangada_listen::{Action, Limiter};
+use jangada_listen::Action;
 use jangada_store::MemberApi;
 use serde_json::{Value, json};
 use tonic::Status;
@@ -24,10 +24,9 @@ pub(super) async fn clients<B: MemberApi>(
 ) -> Result<String, Status> {
     let user = reader(context, credentials).await?;
     context.api.store().read().permit(&user, Access::Root).map_err(ApiError::from)?;
-    let limiter = context.share.limiter().cloned();
-    let incidents = limiter.as_ref().map(Limiter::incidents).unwrap_or_default();
-    let mut clients =
-        context.compute(|| limiter.map(|limiter| limiter.clients())).await.unwrap_or_default();
+    let limiter = context.share.limiter().clone();
+    let incidents = limiter.incidents();
+    let mut clients = context.compute(move || limiter.clients()).await;
     let count = clients.len();
     clients.sort_by_key(|client| Reverse(client.requests));
     let clients = clients.iter().take(LISTED_MAX).map(|client| {

@@ -20,6 +20,7 @@ mod leases;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::request::Parts;
 use http::{HeaderValue, Request, StatusCode, header};
+use jangada_listen::ResponseMemory;
 use jangada_store::MemberApi;
 use memchr::memmem::Finder;
 use tonic::Status;
@@ -112,7 +113,7 @@ async fn answer_summary<B: MemberApi>(
 ) -> HttpResponse {
     let remote = head.extensions.get::<Remote>().map(|remote| &remote.0);
     let credentials = Credentials::of_metadata(&head.headers).from(remote);
-    let _room = context.share.room_for_response(SUMMARY_BYTES).await;
+    let _room = ResponseMemory::wait_for(&context.share, SUMMARY_BYTES).await;
     let summary = match (name, filter(head.uri.query())) {
         (_, Err(status)) => Err(status),
         ("cluster", _) => cluster::state(context, credentials).await,
@@ -128,7 +129,9 @@ async fn answer_summary<B: MemberApi>(
         },
     };
     match summary {
-        Ok(json) => with_type("application/json", context.share.count_response(json.into())),
+        Ok(json) => {
+            with_type("application/json", ResponseMemory::count(&context.share, json.into()))
+        }
         Err(status) => {
             let request = || format!("page:{name:?}");
             audit::record_refusal(context, Method::Status, credentials, status.message(), request);

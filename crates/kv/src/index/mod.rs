@@ -12,3 +12,4 @@ mod hints;
 pub(crate) mod key_index;
 mod lazy_keys;
 pub(crate) mod mvcc_index;
+pub(crate) mod visits;

@@ -23,6 +23,7 @@ use super::block::{Block, Summary};
 use super::hints::Hints;
 use super::key_index::{KeyIndex, Remainder};
 use super::lazy_keys::LazyKeys;
+use super::visits;
 use crate::data::interval::Bounds;
 use crate::data::row::Revision;
 
@@ -338,6 +339,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             let Chunk { keys, live, changed, .. } = chunk;
             let records = &mut keys.records;
             let (from, to) = bounds_in_chunk(records.len(), at + start.chunk, start, end);
+            visits::count(to - from);
             for record in &mut records[from..to] {
                 let was_live = record.is_live();
                 self.footprint.track(record, &mut change);
@@ -505,6 +507,7 @@ impl Chunk {
     }
 
     fn find(&self, key: &[u8]) -> Result<usize, usize> {
+        visits::count(1);
         let keys = self.keys.force();
         keys.hints.find(key, |at| keys.records[at].key())
     }
@@ -522,6 +525,7 @@ impl Chunk {
     /// The records of this chunk, whose number is `at`, that lie between two positions.
     fn part(&self, at: usize, start: Cursor, end: Cursor) -> &[KeyIndex] {
         let (from, to) = bounds_in_chunk(self.keys.records.len(), at, start, end);
+        visits::count(to - from);
         &self.keys.records[from..to]
     }
 }

@@ -45,9 +45,8 @@ impl Share {
     /// as in [`Share::try_reserve_beside`].
     #[must_use]
     pub fn try_hold(&self, buffer: &Bytes, own: usize) -> Option<Bytes> {
-        let Some(limiter) = self.limiter() else { return Some(buffer.clone()) };
         let resource = Resource::Responses;
-        let listed = self.list(limiter, buffer.as_ptr().addr(), resource, |is_new| {
+        let listed = self.list(buffer.as_ptr().addr(), resource, |is_new| {
             let (own, bytes) = match is_new {
                 true => (own, buffer.len()),
                 false => (own.saturating_add(buffer.len()), 0),
@@ -72,9 +71,8 @@ impl Share {
         value: Arc<dyn Any + Send + Sync>,
         bytes: usize,
     ) -> Option<Box<dyn Any + Send + Sync>> {
-        let Some(limiter) = self.limiter() else { return Some(Box::new(())) };
         let resource = Resource::Streams;
-        let listed = self.list(limiter, Arc::as_ptr(&value).addr(), resource, |is_new| {
+        let listed = self.list(Arc::as_ptr(&value).addr(), resource, |is_new| {
             if !is_new {
                 return Some(self.charge(resource, HOLDER_BYTES));
             }
@@ -88,11 +86,11 @@ impl Share {
     /// provides [`HOLDER_BYTES`], and for a new buffer also its size.
     fn list(
         &self,
-        limiter: &Limiter,
         address: usize,
         resource: Resource,
         grant: impl FnOnce(bool) -> Option<Grant>,
     ) -> Option<Listed> {
+        let limiter = self.limiter();
         let mut buffers = lock(&limiter.0.buffers);
         buffers.holder_last += 1;
         let number = buffers.holder_last;

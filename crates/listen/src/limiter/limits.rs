@@ -17,6 +17,8 @@ pub struct Limits {
     /// The memory that is planned for each connection outside the totals, in bytes: its buffers,
     /// its small messages, and the responses that it gets even when their total is used up.
     pub connection_bytes: usize,
+    /// The size of the writes that consensus has not finished, in bytes.
+    pub write_bytes: usize,
     /// Requests per second, for the users or certificate names that are limited to a rate.
     pub rates: BTreeMap<String, NonZeroU32>,
 }
@@ -39,6 +41,9 @@ const SNAPSHOTS_MIN: usize = 16;
 /// leader's queue, so that the leader rejects none. At a commit latency of 5 ms this allows 2 GB a
 /// second, and more would only make a small write wait longer.
 const WRITE_BYTES: usize = 10 << 20;
+
+/// The connections of [`Limits::least`]: enough for several monitoring systems at once.
+const CONNECTIONS_LEAST: usize = 32;
 
 /// File descriptors reserved for the log, the storage engine and peer connections, as in etcd.
 const FILES_RESERVED: usize = 150;
@@ -74,6 +79,20 @@ impl Limits {
             threads: std::thread::available_parallelism().map_or(1, usize::from),
             connections: connections_within(files, memory, connection_bytes),
             connection_bytes,
+            ..Limits::least()
+        }
+    }
+
+    /// The smallest useful limits, which are the same on any machine. They suit a limiter of its
+    /// own for work that clients must not be able to crowd out, such as an operator's probes.
+    #[must_use]
+    pub fn least() -> Limits {
+        Limits {
+            memory_bytes: Limits::MEMORY_BYTES_MIN,
+            threads: 1,
+            connections: CONNECTIONS_LEAST,
+            connection_bytes: Limits::HTTP_CONNECTION_BYTES,
+            write_bytes: WRITE_BYTES,
             rates: BTreeMap::new(),
         }
     }
@@ -97,7 +116,7 @@ impl Limits {
             Resource::Requests | Resource::Responses => self.memory_bytes / 4,
             Resource::Threads | Resource::Processors => self.threads,
             Resource::DiskReads => DISK_READS_MIN.max(2 * self.threads),
-            Resource::Writes => WRITE_BYTES,
+            Resource::Writes => self.write_bytes,
             Resource::Connections => self.connections,
             Resource::Snapshots => SNAPSHOTS_MIN.max(self.threads),
         }

@@ -27,7 +27,7 @@ mod slot;
 mod tests;
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -120,7 +120,9 @@ pub struct Usage {
     pub total: usize,
     /// The amount in use.
     pub used: usize,
-    /// Requests that have had to wait, since the start.
+    /// The sum of all grants, since the start.
+    pub granted: u64,
+    /// Requests that have had to wait.
     pub waited: u64,
     /// Requests that were refused.
     pub refused: u64,
@@ -144,6 +146,8 @@ struct Pools {
     connection_last: AtomicU64,
     /// The total for responses, which can be read here without the lock of its pool.
     response_bytes: usize,
+    /// See [`Limits::memory_bytes`].
+    memory_bytes: usize,
     /// See [`Share::small_bytes`].
     small_bytes: usize,
 }
@@ -167,6 +171,7 @@ impl Limiter {
             incidents: Mutex::default(),
             connection_last: AtomicU64::new(0),
             response_bytes: limits.total(Resource::Responses),
+            memory_bytes: limits.memory_bytes,
             small_bytes: limits.small_bytes(),
         }))
     }
@@ -184,6 +189,12 @@ impl Limiter {
     pub fn share_of(&self, remote: SocketAddr) -> Share {
         let number = self.0.connection_last.fetch_add(1, Ordering::Relaxed);
         Share::new(self.clone(), number, remote)
+    }
+
+    /// A share for work that comes from within the process.
+    #[must_use]
+    pub fn local_share(&self) -> Share {
+        self.share_of((Ipv4Addr::LOCALHOST, 0).into())
     }
 
     /// The state of each resource.

@@ -66,7 +66,8 @@ impl Pool {
         let total = limits.total(resource);
         let allowance =
             if resource == Resource::Responses { limits.own_response_bytes() } else { 0 };
-        let usage = Usage { resource, total, used: 0, waited: 0, refused: 0, disconnected: 0 };
+        let usage =
+            Usage { resource, total, used: 0, granted: 0, waited: 0, refused: 0, disconnected: 0 };
         let (queue, holders, clients, limited_log, closed_log) = Default::default();
         Pool {
             usage,
@@ -89,7 +90,7 @@ impl Pool {
         self.holders.values().map(|holder| (Arc::clone(&holder.account), holder.amount)).collect()
     }
 
-    fn has_room(&self) -> bool {
+    pub(super) fn has_room(&self) -> bool {
         self.usage.used < self.usage.total
     }
 
@@ -109,6 +110,7 @@ impl Pool {
     /// Grants `amount`, whether or not there is room.
     pub(super) fn add(&mut self, account: &Arc<Account>, amount: usize) {
         self.usage.used += amount;
+        self.usage.granted = self.usage.granted.wrapping_add(amount as u64);
         if amount == 0 || !self.usage.resource.can_be_hoarded() {
             return;
         }

@@ -15,6 +15,8 @@
 //! Waiting with a part of the memory could deadlock, because two responses could each wait for the
 //! other's part (limiter invariant 3).
 
+use std::io;
+
 use bytes::Bytes;
 
 use super::{Grant, Resource, Share};
@@ -41,10 +43,84 @@ impl ResponseMemory {
 
     /// Waits until a response of `bytes` bytes can be built. The caller must hold no lock, and no
     /// memory for responses that it would have to release itself.
-    pub async fn wait_for(share: Share, bytes: usize) -> ResponseMemory {
-        // With twice as much, a response that goes on growing starts again only a few times.
-        let grant = share.reserve(Resource::Responses, bytes.saturating_mul(2)).await;
-        ResponseMemory { grant, refused_bytes: 0 }
+    pub fn wait_for(share: &Share, bytes: usize) -> impl Future<Output = Self> + Send + use<> {
+        let mut memory = ResponseMemory::new(share);
+        async move {
+            if !memory.is_small(bytes) {
+                memory.grant = memory.grant.share().reserve(Resource::Responses, bytes).await;
+            }
+            memory
+        }
+    }
+
+    /// As [`Self::wait_for`], without waiting.
+    ///
+    /// # Errors
+    /// Other responses have used up the total.
+    pub fn try_for(share: &Share, bytes: usize) -> Result<ResponseMemory, NoRoom> {
+        let mut memory = ResponseMemory::new(share);
+        memory.grow_to(bytes).map(|()| memory)
+    }
+
+    /// Runs `read`, and returns its result with the memory for it, which `bytes_of` tells. If there
+    /// is no room, the result is dropped, and read again after the wait.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub async fn for_result<T, E, F: Future<Output = Result<T, E>>>(
+        share: &Share,
+        read: impl Fn() -> F,
+        bytes_of: impl Fn(&T) -> usize,
+    ) -> Result<(T, ResponseMemory), E> {
+        let mut memory = ResponseMemory::new(share);
+        loop {
+            {
+                let result = read().await?;
+                if memory.grow_to(bytes_of(&result)).is_ok() {
+                    return Ok((result, memory));
+                }
+            }
+            memory.wait().await;
+        }
+    }
+
+    /// Returns the bytes that `write` writes, which count until they are dropped. If they are not
+    /// small, the first call only measures them, and `write` is called again with their memory.
+    ///
+    /// # Errors
+    /// Those of `write`, and `OutOfMemory` if the bytes exceed [`Self::bytes_max`].
+    pub async fn build(
+        share: &Share,
+        mut write: impl FnMut(&mut dyn io::Write) -> io::Result<()>,
+    ) -> io::Result<Bytes> {
+        let mut memory = ResponseMemory::new(share);
+        let mut writer = Writer { body: Vec::new(), bytes: 0, bytes_max: share.small_bytes() };
+        loop {
+            write(&mut writer)?;
+            if writer.bytes <= writer.bytes_max {
+                return Ok(memory.finish(writer.body.into()));
+            }
+            if writer.bytes > memory.bytes_max() {
+                let problem = "the answer would take more than all the memory for clients";
+                return Err(io::Error::new(io::ErrorKind::OutOfMemory, problem));
+            }
+            // What the response shows may grow during the wait.
+            let bytes_max = writer.bytes + writer.bytes / 16;
+            writer.body = Vec::new();
+            memory.settle(0);
+            memory = ResponseMemory::wait_for(share, bytes_max).await;
+            writer = Writer { body: Vec::with_capacity(bytes_max), bytes: 0, bytes_max };
+        }
+    }
+
+    /// Counts a finished `response` until it is dropped. This is for one that takes the place of
+    /// something counted, such as the compressed form of a message.
+    #[must_use]
+    pub fn count(share: &Share, response: Bytes) -> Bytes {
+        match response.len() < share.small_bytes() {
+            true => response,
+            false => ResponseMemory::new(share).finish(response),
+        }
     }
 
     /// Makes sure that the response may take `bytes` bytes in all. A small one always may.
@@ -64,8 +140,12 @@ impl ResponseMemory {
     /// holds much more is closed to make room.
     ///
     /// # Errors
-    /// No connection holds unfairly much. The caller must close its own.
+    /// No connection holds unfairly much, or this one did. The caller must close its own.
     pub fn grow_urgently_to(&mut self, bytes: usize) -> Result<(), NoRoom> {
+        // What a connection had was written off when it was closed, so it must not begin anew.
+        if self.grant.share().is_closing() {
+            return Err(NoRoom);
+        }
         let overdraft = self.total_bytes();
         let is_granted = self.is_small(bytes)
             || self.grant.try_overdraw(bytes, overdraft)
@@ -76,7 +156,9 @@ impl ResponseMemory {
     /// After [`NoRoom`]: gives all memory back, and waits until there is enough to get further.
     pub async fn wait(&mut self) {
         self.grant.resize(0);
-        *self = ResponseMemory::wait_for(self.grant.share().clone(), self.refused_bytes).await;
+        // With twice as much, a response that goes on growing starts again only a few times.
+        let bytes = self.refused_bytes.saturating_mul(2);
+        *self = ResponseMemory::wait_for(self.grant.share(), bytes).await;
     }
 
     /// Counts exactly `bytes` bytes, whether or not there is room. This gives back what a finished
@@ -100,10 +182,37 @@ impl ResponseMemory {
     /// so a front must itself refuse one that is out of proportion to the data that it shows.
     #[must_use]
     pub fn total_bytes(&self) -> usize {
-        self.grant.share().limiter().map_or(usize::MAX, |limiter| limiter.0.response_bytes)
+        self.grant.share().limiter().0.response_bytes
+    }
+
+    /// The most that the member can pay for one response, in bytes: all of the clients' memory.
+    #[must_use]
+    pub fn bytes_max(&self) -> usize {
+        self.grant.share().limiter().0.memory_bytes
     }
 
     fn is_small(&self, bytes: usize) -> bool {
         bytes < self.grant.share().small_bytes()
+    }
+}
+
+/// Counts the bytes of [`ResponseMemory::build`], and keeps them as long as they fit.
+struct Writer {
+    body: Vec<u8>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl io::Write for Writer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.bytes += bytes.len();
+        if self.bytes <= self.bytes_max {
+            self.body.extend_from_slice(bytes);
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 
 use super::queue::Ticket;
-use super::{Action, Limiter, Resource, SMALL_BYTES};
+use super::{Action, Limiter, Resource};
 use crate::lock;
 
 /// How long a connection may keep a client thread before it lets others run: some tens of small
@@ -85,38 +85,36 @@ impl Account {
     }
 }
 
-/// One connection's access to a [`Limiter`]. Clones share the same state.
+/// One connection's access to a [`Limiter`]. Clones share the same state. Every share belongs to a
+/// limiter, so no work can go uncounted.
 #[derive(Clone, Debug)]
-pub struct Share(Option<Arc<Account>>);
+pub struct Share(Arc<Account>);
 
 impl Share {
-    /// A share that never waits, and needs no runtime. It is for calls without a connection, such
-    /// as those of a simulation.
-    pub const UNLIMITED: Share = Share(None);
-
     pub(super) fn new(limiter: Limiter, number: u64, remote: SocketAddr) -> Share {
         let client = Mutex::new(ClientId::Address(jangada_net::site(remote.ip())));
         let (requests, must_close, closing) = Default::default();
         let account = Account { limiter, number, remote, client, requests, must_close, closing };
-        Share(Some(Arc::new(account)))
+        Share(Arc::new(account))
     }
 
     /// The size below which what a connection keeps counts only towards the memory that is
-    /// [planned](super::Limits::connection_bytes) for it. With HTTP, that is [`SMALL_BYTES`].
+    /// [planned](super::Limits::connection_bytes) for it. With HTTP, that is
+    /// [`SMALL_BYTES`](super::SMALL_BYTES).
     #[must_use]
     pub fn small_bytes(&self) -> usize {
-        self.limiter().map_or(SMALL_BYTES, |limiter| limiter.0.small_bytes)
+        self.limiter().0.small_bytes
     }
 
     /// Counts a request for [`Limiter::clients`].
     pub fn count_request(&self) {
-        self.0.as_ref().inspect(|account| _ = account.requests.fetch_add(1, Ordering::Relaxed));
+        self.0.requests.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts the connection for this user or certificate name from now on, together with what it
     /// has already.
     pub fn identify(&self, name: &Arc<str>) {
-        let Some(account) = &self.0 else { return };
+        let account = &self.0;
         let client = ClientId::Named(Arc::clone(name));
         if std::mem::replace(&mut *lock(&account.client), client.clone()) == client {
             return;
@@ -130,7 +128,7 @@ impl Share {
     /// is configured for that name.
     #[must_use]
     pub fn is_within_rate(&self, name: &str) -> bool {
-        let Some(account) = &self.0 else { return true };
+        let account = &self.0;
         let is_admitted = account.limiter.0.rates.get(name).is_none_or(|rate| rate.admit(name));
         if !is_admitted {
             account.note("rate", Action::Refused);
@@ -179,7 +177,7 @@ impl Share {
     }
 
     async fn wait_for(self, resource: Resource, amount: usize) -> Grant {
-        let account = self.0.as_ref().expect("an unlimited share never waits");
+        let account = &self.0;
         let (ticket, mut granted) = {
             let mut pool = account.limiter.pool(resource);
             if pool.try_add(account, 0, amount) {
@@ -189,7 +187,12 @@ impl Share {
         };
         let mut queued = Queued { account, resource, amount, ticket: Some(ticket) };
         let mut patience = REPORTED_WAIT;
-        while tokio::time::timeout(patience, &mut granted).await.is_err() {
+        // A simulation has no timers, so it waits without reviews.
+        let has_timers = tokio::runtime::Handle::try_current().is_ok();
+        if !has_timers {
+            let _ = (&mut granted).await;
+        }
+        while has_timers && tokio::time::timeout(patience, &mut granted).await.is_err() {
             if patience == REPORTED_WAIT {
                 account.note(resource.name(), Action::Waited);
             }
@@ -208,55 +211,10 @@ impl Share {
         grant
     }
 
-    /// Waits for the memory to build a response of `bytes` bytes, unless that is small.
-    pub async fn room_for_response(&self, bytes: usize) -> Option<Grant> {
-        match bytes < SMALL_BYTES {
-            true => None,
-            false => Some(self.reserve(Resource::Responses, bytes).await),
-        }
-    }
-
-    /// Like [`Share::room_for_response`], but `None` instead of a wait.
+    /// Whether some of the resource is left.
     #[must_use]
-    pub fn try_room_for_response(&self, bytes: usize) -> Option<Grant> {
-        let mut room = self.nothing_of(Resource::Responses);
-        (bytes < SMALL_BYTES || room.try_grow(bytes)).then_some(room)
-    }
-
-    /// Runs `read`, and returns its result with the memory for it, which `bytes_of` tells.
-    ///
-    /// A result that waited for that memory would itself be uncounted, and any number of calls can
-    /// wait. So if there is no room, the result is dropped, and read again after the wait.
-    ///
-    /// # Errors
-    /// Those of `read`.
-    pub async fn read_with_room<T, E, F: Future<Output = Result<T, E>>>(
-        &self,
-        read: impl Fn() -> F,
-        bytes_of: impl Fn(&T) -> usize,
-    ) -> Result<(T, Grant), E> {
-        let mut room = self.nothing_of(Resource::Responses);
-        loop {
-            let bytes = {
-                let result = read().await?;
-                let bytes = bytes_of(&result);
-                if bytes < SMALL_BYTES || room.try_grow(bytes) {
-                    return Ok((result, room));
-                }
-                bytes
-            };
-            room.resize(0);
-            room = self.reserve(Resource::Responses, bytes).await;
-        }
-    }
-
-    /// Counts a response until its memory is freed, unless it is small.
-    #[must_use]
-    pub fn count_response(&self, response: Bytes) -> Bytes {
-        match response.len() < SMALL_BYTES {
-            true => response,
-            false => self.charge(Resource::Responses, response.len()).attach(response),
-        }
+    pub fn has_room(&self, resource: Resource) -> bool {
+        self.limiter().pool(resource).has_room()
     }
 
     /// An empty grant, which can grow.
@@ -324,26 +282,27 @@ impl Share {
     }
 
     fn must_close(&self, context: &Context<'_>) -> bool {
-        self.0.as_ref().is_some_and(|account| {
-            account.closing.register(context.waker());
-            account.must_close.load(Ordering::Acquire)
-        })
+        self.0.closing.register(context.waker());
+        self.is_closing()
     }
 
-    /// The limiter that this is a share of; `None` for [`Share::UNLIMITED`].
+    pub(super) fn is_closing(&self) -> bool {
+        self.0.must_close.load(Ordering::Acquire)
+    }
+
+    /// The limiter that this is a share of.
     #[must_use]
-    pub fn limiter(&self) -> Option<&Limiter> {
-        self.0.as_ref().map(|account| &account.limiter)
+    pub fn limiter(&self) -> &Limiter {
+        &self.0.limiter
     }
 
     /// See [`Pool::may_keep`](super::Pool::may_keep).
     pub(super) fn may_keep(&self, resource: Resource, spare: usize) -> bool {
-        let may_keep = |own: &Arc<Account>| own.limiter.pool(resource).may_keep(own, spare);
-        self.0.as_ref().is_none_or(may_keep)
+        self.limiter().pool(resource).may_keep(&self.0, spare)
     }
 
     pub(super) fn close(&self) {
-        self.0.iter().for_each(|account| account.close());
+        self.0.close();
     }
 }
 
@@ -408,7 +367,10 @@ impl Grant {
     /// Sets the amount, whether or not there is room.
     pub fn resize(&mut self, amount: usize) {
         let before = std::mem::replace(&mut self.amount, amount);
-        let Some(account) = self.share.0.as_ref().filter(|_| amount != before) else { return };
+        if amount == before {
+            return;
+        }
+        let account = &self.share.0;
         let mut pool = account.limiter.pool(self.resource);
         match amount > before {
             true => pool.add(account, amount - before),
@@ -436,10 +398,8 @@ impl Grant {
         let Some(more) = amount.checked_sub(self.amount).filter(|more| *more > 0) else {
             return true;
         };
-        let is_granted = match &self.share.0 {
-            Some(account) => add(&mut account.limiter.pool(self.resource), account, more),
-            None => true,
-        };
+        let account = &self.share.0;
+        let is_granted = add(&mut account.limiter.pool(self.resource), account, more);
         if is_granted {
             self.amount = amount;
         }

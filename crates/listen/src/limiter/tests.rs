@@ -1,4 +1,5 @@
 use std::future::pending;
+use std::io::{ErrorKind, Write};
 use std::num::NonZeroU32;
 use std::pin::Pin;
 use std::time::Duration;
@@ -261,6 +262,26 @@ async fn a_response_without_room_holds_nothing_while_it_waits() {
 }
 
 #[tokio::test]
+async fn a_large_response_is_written_only_once_it_has_its_memory() {
+    let limiter = limiter();
+    let (first, second) = (connect(&limiter, 1), connect(&limiter, 2));
+    let used = || usage(&limiter, Resource::Responses).used;
+    let build = |kib| {
+        let write = move |out: &mut dyn Write| (0..kib).try_for_each(|_| out.write_all(&[7; 1024]));
+        ResponseMemory::build(second.share(), write)
+    };
+    let others = ResponseMemory::try_for(first.share(), 16 * MIB).unwrap();
+    assert_eq!(build(1).await.unwrap(), [7; 1024][..]);
+    assert_eq!(build(65 << 10).await.unwrap_err().kind(), ErrorKind::OutOfMemory);
+    let mut building = Box::pin(build(1024));
+    assert!(building.as_mut().now_or_never().is_none());
+    assert_eq!(used(), 16 * MIB);
+    drop(others);
+    let response = building.await.unwrap();
+    assert_eq!((response.len(), used()), (MIB, MIB));
+}
+
+#[tokio::test]
 async fn urgent_output_overdraws_the_total_once_and_then_closes_a_hoarder_or_fails() {
     let limiter = limiter();
     let slots: Vec<_> = (0..10).map(|host| connect(&limiter, host)).collect();
@@ -270,6 +291,8 @@ async fn urgent_output_overdraws_the_total_once_and_then_closes_a_hoarder_or_fai
     assert!(!slots.iter().any(is_closed));
     memories[9].grow_urgently_to(MIB).unwrap();
     assert_eq!(slots.iter().filter(|slot| is_closed(slot)).count(), 1);
+    let closed = slots.iter().position(is_closed).unwrap();
+    assert_eq!(memories[closed].grow_urgently_to(4 * MIB + 1), Err(NoRoom));
 }
 
 #[tokio::test]

@@ -3,10 +3,12 @@
 //! Written by hand, because libraries add or require the suffix `_total`, which etcd's names use
 //! inconsistently.
 
+mod limits;
 mod value;
 
 use std::fmt::{Display, Write};
 
+pub use limits::expose_limits;
 pub use value::{Counter, Gauge, Histogram};
 
 /// The format's media type.

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use jangada_ops::audit::{AuditSettings, Output, Prefixes, WhenFull};
 use jangada_ops::backup::{BackupSettings, Location, Retention};
 use properties::{Properties, invalid};
@@ -22,6 +23,9 @@ use crate::acl::Rules;
 use crate::ensemble::{Ensemble, ServerId};
 use crate::import::Verification;
 use crate::service::Settings;
+
+/// The least memory that can be configured. Clients get half of that, and the tree the other half.
+const MEMORY_LIMIT_MIN: ByteSize = ByteSize::mib(64);
 
 /// ZooKeeper's default for `jute.maxbuffer`.
 const FRAME_BYTES_DEFAULT: usize = 0xf_ffff;
@@ -139,6 +143,8 @@ pub struct Config {
     pub(crate) words: Vec<String>,
     /// The largest request that a client may send (`jute.maxbuffer`).
     pub(crate) frame_bytes_max: usize,
+    /// The memory of the process in bytes, if it is configured or the system tells.
+    pub(crate) memory_limit: Option<u64>,
     pub(crate) connections_max: Option<usize>,
     pub(crate) connections_per_address_max: Option<usize>,
     /// Whether a member without a leader still serves reads (`readonlymode.enabled`).
@@ -249,6 +255,7 @@ impl Config {
             metrics_address: metrics_address(properties)?,
             words: words.map(str::to_owned).collect(),
             frame_bytes_max: frame_bytes_max(properties)?,
+            memory_limit: memory_limit(properties)?,
             connections_max: properties.positive("maxCnxns")?,
             connections_per_address_max: properties.positive("maxClientCnxns")?,
             has_read_only_mode,
@@ -293,6 +300,16 @@ fn refuse_missing_features(properties: &mut Properties) -> Result<(), ConfigErro
     // The other `quorum.auth.*` settings matter only with `enableSasl`, so they are dropped.
     properties.all("quorum.auth.");
     Ok(())
+}
+
+/// Reads `jangada.memoryLimit`, whose default is the memory of the machine or the cgroup.
+fn memory_limit(properties: &mut Properties) -> Result<Option<u64>, ConfigError> {
+    const NAME: &str = "jangada.memoryLimit";
+    match properties.parsed::<ByteSize>(NAME)? {
+        None => Ok(jangada_listen::memory_limit()),
+        Some(size) if size >= MEMORY_LIMIT_MIN => Ok(Some(size.as_u64())),
+        Some(_) => Err(invalid(NAME, "write a size of at least 64MiB, with its unit")),
+    }
 }
 
 /// Reads the settings of the audit log; `None` if there is to be none.

@@ -13,7 +13,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use jangada_listen::{Connection, Resource, Share};
+use jangada_listen::{Connection, Resource, ResponseMemory, Share};
 use jangada_ops::audit::Text;
 use jangada_ops::{Cluster, prometheus};
 use serde_json::{Value, json};
@@ -77,11 +77,8 @@ async fn route(
         return error(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported");
     }
     if path == "/metrics" {
-        return respond(
-            StatusCode::OK,
-            prometheus::CONTENT_TYPE,
-            status::metrics(context, &front.limiter),
-        );
+        let write = |out: &mut dyn Write| out.write_all(status::metrics(context).as_bytes());
+        return build(share, prometheus::CONTENT_TYPE, write).await;
     }
     let Some(admin) = context.config.admin.as_ref().filter(|_| front.protocol == Protocol::Admin)
     else {
@@ -117,13 +114,13 @@ async fn route(
             "this server does not show nodes and sessions to you; see the setting jangada.browse",
         ),
         ("/api/sessions", _) => {
-            respond(StatusCode::OK, JSON, page::sessions(context, &identities).to_string())
+            build(share, JSON, |out| write!(out, "{}", page::sessions(context, &identities))).await
         }
         ("/api/node", _) => {
             let query = request.uri().query().unwrap_or_default();
             let deny = |path: &str| audit(Action::Read { path: Text::of(path.as_bytes()) }, denied);
-            let node = page::node(context, query, &identities, deny);
-            respond(StatusCode::OK, JSON, node.to_string())
+            let node = || page::node(context, query, &identities, deny);
+            build(share, JSON, |out| write!(out, "{}", node())).await
         }
         _ => error(StatusCode::NOT_FOUND, "there is nothing here; the page is at /"),
     };
@@ -307,6 +304,18 @@ fn may_browse(
             Browsing::ThisMachine => is_local,
             Browsing::Everybody => true,
         }
+}
+
+/// Answers with what `write` writes, within the memory for responses.
+async fn build(
+    share: &Share,
+    kind: &'static str,
+    write: impl FnMut(&mut dyn Write) -> io::Result<()>,
+) -> Response {
+    match ResponseMemory::build(share, write).await {
+        Ok(body) => respond(StatusCode::OK, kind, body),
+        Err(problem) => error(StatusCode::INTERNAL_SERVER_ERROR, &problem.to_string()),
+    }
 }
 
 fn error(status: StatusCode, description: &str) -> Response {

@@ -2,6 +2,7 @@
 //! the service's steps with the library.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::{Pin, pin};
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use std::task::Wake;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use jangada::ProposeError;
 use jangada::raw::Proposed;
@@ -24,6 +25,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::input::Input;
 use super::words;
 use crate::ensemble::ServerId;
 use crate::machine::Machine;
@@ -36,10 +38,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause before refused writes are proposed again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-
-/// The least and the most bytes to make room for before a read. The size follows the client's
-/// traffic, so that an idle connection holds little memory.
-const READ_BYTES: (usize, usize) = (2 << 10, 64 << 10);
 
 /// The memory that is planned for a connection outside the limiter's totals, in bytes. An idle one
 /// takes a third of this.
@@ -70,8 +68,11 @@ pub(super) async fn serve(context: &Context, connection: Connection) -> io::Resu
     // Four letters are a command such as `ruok`. They cannot be a frame's length, which would then
     // exceed a gigabyte.
     if first.iter().all(u8::is_ascii_lowercase) {
-        return timeout(HANDSHAKE_TIMEOUT, Box::pin(words::serve(context, first, &mut stream)))
-            .await?;
+        return timeout(
+            MESSAGE_TIMEOUT,
+            Box::pin(words::serve(context, share, first, &mut stream)),
+        )
+        .await?;
     }
     if !slot.may_stay() {
         return Ok(());
@@ -81,16 +82,12 @@ pub(super) async fn serve(context: &Context, connection: Connection) -> io::Resu
         id: registration.id,
         address,
         share,
-        input: BytesMut::from(&first[..]),
-        read_bytes: READ_BYTES.0,
-        has_large_buffer: false,
-        frame_due: Some(handshake_due),
+        input: Input::new(share, context.config.frame_bytes_max, first, handshake_due),
         receipts: VecDeque::new(),
         waiting: None,
         memory_wait: None,
         running: BTreeSet::new(),
-        upload: share.nothing_of(Resource::Requests),
-        requests: share.nothing_of(Resource::Writes),
+        writes: share.nothing_of(Resource::Writes),
         lasting: share.nothing_of(Resource::Streams),
     };
     let (reader, writer) = tokio::io::split(stream);
@@ -173,14 +170,7 @@ struct Driver<'a> {
     address: SocketAddr,
     /// The connection's account with the limiter.
     share: &'a Share,
-    /// The bytes that have been read, but not yet passed on as whole frames.
-    input: BytesMut,
-    /// How many bytes to make room for before the next read.
-    read_bytes: usize,
-    /// Whether `input` may be part of a buffer for more than the least read.
-    has_large_buffer: bool,
-    /// The deadline for the frame that is being read, if it is the first frame or a large one.
-    frame_due: Option<Instant>,
+    input: Input<'a>,
     /// The proposals whose results the service wants to know.
     receipts: VecDeque<(Receipt, Proposed<Machine>)>,
     waiting: Option<Waiting<'a>>,
@@ -188,10 +178,8 @@ struct Driver<'a> {
     memory_wait: Option<BoxFuture<'static, ResponseMemory>>,
     /// The servers that the last reconfig has found running.
     running: BTreeSet<ServerId>,
-    /// The memory that the limiter has granted for a large frame that is being read.
-    upload: Grant,
-    /// The memory that the limiter has granted for the unanswered requests.
-    requests: Grant,
+    /// What the limiter has granted for the writes in flight.
+    writes: Grant,
     /// The memory that the limiter has granted for the watches and the identities.
     lasting: Grant,
 }
@@ -214,7 +202,7 @@ impl<'a> Driver<'a> {
         let mut is_sending = false;
         let mut send_due = None;
         loop {
-            let frames = self.take_frames()?;
+            let frames = self.input.take_frames()?;
             let now = TokioRuntime.now();
             let (mut step, audited) = self.context.service.with(|service| {
                 (service.step(self.id, frames, !is_sending, now), service.take_audited(self.id))
@@ -231,8 +219,10 @@ impl<'a> Driver<'a> {
                 }
                 send_due.get_or_insert_with(|| Instant::now() + HANDSHAKE_TIMEOUT);
             }
-            let may_read = self.reserve(&step).await? && send_due.is_none();
-            let due = send_due.or(self.frame_due);
+            let may_read = self.reserve(&step)? && send_due.is_none();
+            // A client is not late with a frame that the server does not read.
+            self.input.due.take_if(|_| !may_read);
+            let due = send_due.or(self.input.due);
             let has_receipts = !self.receipts.is_empty();
             tokio::select! {
                 biased;
@@ -254,10 +244,9 @@ impl<'a> Driver<'a> {
                     self.memory_wait = None;
                     self.context.service.with(|service| service.granted(self.id, memory));
                 }
-                read = receive(&mut reader, &mut self.input, self.read_bytes), if may_read => {
-                    match read? {
-                        0 => return Ok(()),
-                        count => self.read_bytes = (2 * count).clamp(READ_BYTES.0, READ_BYTES.1),
+                is_open = poll_fn(|task| self.input.poll_read(task, &mut reader)), if may_read => {
+                    if !is_open? {
+                        return Ok(());
                     }
                 }
                 Some(()) = async { sleep_until(due?).await; Some(()) } => {
@@ -266,43 +255,6 @@ impl<'a> Driver<'a> {
                 () = &mut stopping, if !is_stopping => is_stopping = true,
             }
         }
-    }
-
-    /// Removes the complete frames from `input`, and returns them without their lengths. Fails if a
-    /// frame exceeds `jute.maxbuffer`.
-    fn take_frames(&mut self) -> io::Result<Vec<Bytes>> {
-        let mut frames = Vec::new();
-        while let Some(length) = self.next_length() {
-            let limit = self.context.config.frame_bytes_max;
-            if length > limit {
-                return Err(io::Error::other(format!(
-                    "a frame of {length} bytes exceeds jute.maxbuffer ({limit})"
-                )));
-            }
-            if self.input.len() < 4 + length {
-                break;
-            }
-            self.input.advance(4);
-            frames.push(self.input.split_to(length).freeze());
-            self.frame_due = None;
-            if length > SMALL_BYTES {
-                // Move the remaining input to a new buffer, so that the large buffer is freed with
-                // the frame and an idle connection does not keep it.
-                self.input = BytesMut::from(&self.input[..]);
-                self.upload.resize(0);
-            }
-        }
-        // After a burst, a client that has become quiet does not keep the burst's buffer.
-        if self.input.is_empty() && self.read_bytes == READ_BYTES.0 && self.has_large_buffer {
-            (self.input, self.has_large_buffer) = (BytesMut::new(), false);
-        }
-        self.has_large_buffer |= self.read_bytes > READ_BYTES.0;
-        Ok(frames)
-    }
-
-    /// Returns the length of the next frame, once its first four bytes have arrived.
-    fn next_length(&self) -> Option<usize> {
-        self.input.first_chunk().map(|length| u32::from_be_bytes(*length) as usize)
     }
 
     /// Proposes a step's commands, and starts its waits. Only the results of the first and the last
@@ -319,7 +271,7 @@ impl<'a> Driver<'a> {
         if step.wanted_bytes == 0 {
             self.memory_wait = None;
         } else if self.memory_wait.is_none() {
-            let wait = ResponseMemory::wait_for(self.share.clone(), step.wanted_bytes);
+            let wait = ResponseMemory::wait_for(self.share, step.wanted_bytes);
             self.memory_wait = Some(Box::pin(wait));
         }
         if let Some(wait) = step.wait.take() {
@@ -350,7 +302,7 @@ impl<'a> Driver<'a> {
     /// Accounts with the limiter for the memory of the connection's watches, its requests and its
     /// next large frame. Returns whether the connection may read more. Fails if there is no memory
     /// for its watches.
-    async fn reserve(&mut self, step: &Step) -> io::Result<bool> {
+    fn reserve(&mut self, step: &Step) -> io::Result<bool> {
         let beyond = |bytes: usize, small_bytes: usize| if bytes > small_bytes { bytes } else { 0 };
         let fit = |grant: &mut Grant, bytes: usize, grow: fn(&mut Grant, usize) -> bool| {
             if bytes < grant.amount() {
@@ -362,20 +314,10 @@ impl<'a> Driver<'a> {
         if !fit(&mut self.lasting, lasting_bytes, Grant::claim) {
             return Err(io::Error::other("the memory for watches is used up"));
         }
-        // If there is no memory for more requests, stop reading until some of this connection's
-        // requests are answered.
-        let request_bytes = beyond(step.request_bytes, SMALL_BYTES);
-        if !fit(&mut self.requests, request_bytes, Grant::try_grow) || !step.wants_input {
-            return Ok(false);
-        }
-        if let Some(length) =
-            self.next_length().filter(|length| *length > SMALL_BYTES && self.upload.amount() == 0)
-        {
-            self.upload = self.share.reserve(Resource::Requests, length).await;
-            self.input.reserve(4 + length - self.input.len());
-            self.frame_due.get_or_insert_with(|| Instant::now() + MESSAGE_TIMEOUT);
-        }
-        Ok(true)
+        self.input.count(step.request_bytes);
+        // If consensus has enough writes, stop reading until some of this connection's are done.
+        let write_bytes = beyond(step.write_bytes, SMALL_BYTES);
+        Ok(fit(&mut self.writes, write_bytes, Grant::try_grow) && step.wants_input)
     }
 }
 
@@ -400,17 +342,4 @@ async fn wait_for(context: &Context, wait: Wait, mut running: BTreeSet<ServerId>
 async fn send(writer: &mut (impl AsyncWrite + Unpin), output: &mut Bytes) -> io::Result<()> {
     writer.write_all_buf(output).await?;
     writer.flush().await
-}
-
-/// Reads from the socket into `input`, after making room for `wanted` bytes if little room is left.
-/// The buffer of a large frame has been sized already, and does not grow here.
-async fn receive(
-    reader: &mut (impl AsyncRead + Unpin),
-    input: &mut BytesMut,
-    wanted: usize,
-) -> io::Result<usize> {
-    if input.len() <= SMALL_BYTES && input.capacity() - input.len() < wanted / 2 {
-        input.reserve(wanted);
-    }
-    reader.read_buf(input).await
 }

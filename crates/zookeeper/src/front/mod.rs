@@ -2,6 +2,7 @@
 
 mod admin;
 mod connection;
+mod input;
 mod page;
 mod status;
 mod words;
@@ -30,7 +31,7 @@ pub(crate) enum Protocol {
     Metrics,
 }
 
-/// Serves the connections of one port with one protocol. All ports of a server share one limiter.
+/// Serves the connections of one port with one protocol.
 #[derive(Clone)]
 pub(crate) struct ZooKeeperFront {
     pub(crate) protocol: Protocol,

@@ -18,7 +18,8 @@ pub(super) const STYLE: &str = include_str!("page.css");
 /// The most children, ACL entries or sessions in one response, which is built under the service's
 /// lock.
 const ROWS_MAX: usize = 200;
-/// The most bytes of a node's data that the page shows.
+/// The most bytes of a node's data that the page shows. A list of children ends once its names are
+/// that long, and a session's list leaves out longer paths.
 const DATA_BYTES_MAX: usize = 16 << 10;
 
 /// How many of a session's ephemeral nodes are listed.
@@ -72,9 +73,10 @@ pub(super) fn sessions(context: &Context, identities: &Identities) -> Value {
             .collect();
         let sessions = service.state().sessions();
         let ephemerals = service.state().tree().ephemerals();
-        let may_list = |path: &&str| {
+        let is_shown = |path: &&str| {
             let parent = tree::parent_of(path).and_then(|path| service.state().tree().get(path));
-            parent.is_some_and(|parent| caller.check(&parent.acl, acl::READ).is_ok())
+            path.len() <= DATA_BYTES_MAX
+                && parent.is_some_and(|parent| caller.check(&parent.acl, acl::READ).is_ok())
         };
         let rows = sessions.iter().take(ROWS_MAX).map(|(id, session)| {
             let owned = || ephemerals.get(id).into_iter().flatten().map(|path| path.as_str());
@@ -83,7 +85,7 @@ pub(super) fn sessions(context: &Context, identities: &Identities) -> Value {
                 "timeout_ms": session.timeout_ms,
                 "client": clients.get(id),
                 "ephemerals": ephemerals.get(id).map_or(0, |paths| paths.len()),
-                "paths": owned().take(EPHEMERALS_MAX).filter(may_list).collect::<Vec<_>>(),
+                "paths": owned().take(EPHEMERALS_MAX).filter(is_shown).collect::<Vec<_>>(),
             })
         });
         json!({"count": sessions.len(), "sessions": rows.collect::<Value>()})
@@ -119,7 +121,14 @@ fn describe(node: &Node, from: &str) -> Value {
     let stat = node.stat();
     let data = node.data.as_deref().unwrap_or_default();
     let mut children = node.children_from(from).map(|name| name.as_str());
-    let listed: Vec<&str> = children.by_ref().take(ROWS_MAX).collect();
+    let (mut listed, mut bytes) = (Vec::new(), 0);
+    while listed.len() < ROWS_MAX
+        && bytes < DATA_BYTES_MAX
+        && let Some(name) = children.next()
+    {
+        bytes += name.len();
+        listed.push(name);
+    }
     // Show only the user of a `digest` entry, because the hash would help to guess the password.
     let entry = |entry: &crate::wire::AclEntry| {
         let id = if entry.scheme == "digest" {

@@ -3,8 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use jangada::raft::RoleKind;
-use jangada_listen::Limiter;
-use jangada_ops::prometheus::{Exposition, Kind};
+use jangada_ops::prometheus::{Exposition, Kind, expose_limits};
 use jangada_ops::{Runtime, TokioRuntime};
 use serde_json::{Value, json};
 
@@ -126,20 +125,12 @@ fn of_service(service: &Service) -> Vec<(&'static str, &'static str, Value)> {
 }
 
 /// The response of `/metrics`: ZooKeeper's figures, and those of Raft, the log and the process.
-pub(super) fn metrics(context: &Context, limiter: &Limiter) -> String {
+pub(super) fn metrics(context: &Context) -> String {
     let mut exposition = Exposition::default();
     for (name, help, value) in figures(context) {
         exposition.family(name, Kind::Gauge, help).sample(&[], value);
     }
-    let mut waited = exposition.family(
-        "jangada_limit_waits_total",
-        Kind::Counter,
-        "Requests that had to wait for a resource.",
-    );
-    limiter
-        .usage()
-        .iter()
-        .for_each(|usage| waited.sample(&[("resource", usage.resource.name())], usage.waited));
+    expose_limits(&mut exposition, &context.limiter);
     if let Some(member) = context.member.get() {
         context.metrics.expose(&mut exposition, member);
     }

@@ -2,9 +2,11 @@
 //! have ZooKeeper's exact form, because scripts parse them.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::fmt::Display;
+use std::io::{self, Write};
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use jangada_listen::{ResponseMemory, Share};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::status::{self, BUILT, VERSION};
@@ -26,6 +28,7 @@ static TRACE_MASK: AtomicI64 = AtomicI64::new(306);
 /// Answers a word, and closes the connection.
 pub(super) async fn serve(
     context: &Context,
+    share: &Share,
     word: [u8; 4],
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<()> {
@@ -36,113 +39,107 @@ pub(super) async fn serve(
         if word == "stmk" {
             TRACE_MASK.store(stream.read_i64().await?, Ordering::Relaxed);
         }
-        answer(context, word)
+        let answer = ResponseMemory::build(share, |out| answer(out, context, word)).await;
+        answer.unwrap_or_else(|error| format!("{word} is not executed: {error}\n").into())
     } else {
-        format!("{word} is not executed because it is not in the whitelist.\n")
+        format!("{word} is not executed because it is not in the whitelist.\n").into()
     };
-    stream.write_all(answer.as_bytes()).await?;
+    stream.write_all(&answer).await?;
+    drop(answer);
     stream.shutdown().await?;
     // Closing with unread input, such as the newline of `echo`, would discard the answer.
     stream.read(&mut [0; 64]).await.map(drop)
 }
 
-/// Returns the answer to an allowed word. Most words get only a notice while the server is not
+/// Writes the answer to an allowed word. Most words get only a notice while the server is not
 /// serving clients.
-fn answer(context: &Context, word: &str) -> String {
-    let role = match (word, status::role(context)) {
-        ("ruok", _) => return "imok".to_owned(),
-        ("envi", _) => return environment(),
-        ("gtmk" | "stmk", _) => return TRACE_MASK.load(Ordering::Relaxed).to_string(),
-        ("isro", role) => {
-            return role
-                .map_or("null", |name| if name == "read-only" { "ro" } else { "rw" })
-                .to_owned();
+fn answer(out: &mut dyn Write, context: &Context, word: &str) -> io::Result<()> {
+    match (word, status::role(context)) {
+        ("ruok", _) => write!(out, "imok"),
+        ("envi", _) => write!(out, "{}", environment()),
+        ("gtmk" | "stmk", _) => write!(out, "{}", TRACE_MASK.load(Ordering::Relaxed)),
+        ("isro", None) => write!(out, "null"),
+        ("isro", Some("read-only")) => write!(out, "ro"),
+        ("isro", Some(_)) => write!(out, "rw"),
+        (_, None) => writeln!(out, "This ZooKeeper instance is not currently serving requests"),
+        ("srvr" | "stat", Some(role)) => server(out, context, role, word == "stat"),
+        ("mntr", Some(role)) => {
+            writeln!(out, "zk_version\t{VERSION}, {BUILT}\nzk_server_state\t{role}")?;
+            let mut figures = status::figures(context).into_iter();
+            figures.try_for_each(|(name, _, value)| writeln!(out, "zk_{name}\t{value}"))
         }
-        (_, None) => {
-            return "This ZooKeeper instance is not currently serving requests\n".to_owned();
+        ("conf", _) => write!(out, "{}", configuration(context)),
+        ("dirs", _) => {
+            writeln!(out, "datadir_size: 0\nlogdir_size: {}", status::log_bytes(context))
         }
-        (_, Some(role)) => role,
-    };
-    match word {
-        "srvr" => server(context, role, ""),
-        "stat" => {
-            let clients = context.service.with(|service| {
-                lines(service.connections().map(|connection| connection_line(connection) + ")"))
-            });
-            server(context, role, &format!("Clients:\n{clients}\n"))
-        }
-        "mntr" => {
-            let figures = status::figures(context)
-                .into_iter()
-                .map(|(name, _, value)| format!("zk_{name}\t{value}"));
-            format!("zk_version\t{VERSION}, {BUILT}\nzk_server_state\t{role}\n{}", lines(figures))
-        }
-        "conf" => configuration(context),
-        "dirs" => format!("datadir_size: 0\nlogdir_size: {}\n", status::log_bytes(context)),
-        _ => context.service.with(|service| of_service(service, word)),
+        _ => context.service.with(|service| of_service(out, service, word)),
     }
 }
 
 /// Answers the words that need only the service, whose lock the caller holds.
-fn of_service(service: &mut Service, word: &str) -> String {
+fn of_service(out: &mut dyn Write, service: &mut Service, word: &str) -> io::Result<()> {
+    let zxid = service.state().zxid();
     match word {
         "cons" => {
-            let zxid = service.state().zxid();
-            lines(service.connections().map(|connection| {
-                connection_line(connection) + &session_fields(connection, zxid) + ")"
-            })) + "\n"
+            for connection in service.connections() {
+                let fields = session_fields(connection, zxid);
+                writeln!(out, "{}{fields})", connection_line(connection))?;
+            }
+            writeln!(out)
         }
         "crst" => {
             service.reset_connection_statistics();
-            "Connection stats reset.\n".to_owned()
+            writeln!(out, "Connection stats reset.")
         }
         "srst" => {
             service.reset_statistics();
-            "Server stats reset.\n".to_owned()
+            writeln!(out, "Server stats reset.")
         }
         "dump" => {
             let sessions = service.state().sessions();
-            let ephemerals = service.state().tree().ephemerals();
-            let owned = ephemerals
-                .iter()
-                .flat_map(|(id, paths)| paths.iter().map(move |path| (format!("{id:#x}:"), path)));
-            format!(
-                "SessionTracker dump:\nGlobal Sessions({}):\n{}ephemeral nodes dump:\n\
-                 Sessions with Ephemerals ({}):\n{}",
-                sessions.len(),
-                lines(
-                    sessions
-                        .iter()
-                        .map(|(id, session)| format!("{id:#x}\t{}ms", session.timeout_ms))
-                ),
-                ephemerals.len(),
-                grouped(owned)
-            )
+            writeln!(out, "SessionTracker dump:\nGlobal Sessions({}):", sessions.len())?;
+            for (id, session) in sessions {
+                writeln!(out, "{id:#x}\t{}ms", session.timeout_ms)?;
+            }
+            let owners = service.state().tree().ephemerals();
+            writeln!(out, "ephemeral nodes dump:\nSessions with Ephemerals ({}):", owners.len())?;
+            for (id, paths) in owners {
+                writeln!(out, "{id:#x}:")?;
+                paths.iter().try_for_each(|path| writeln!(out, "\t{path}"))?;
+            }
+            Ok(())
         }
-        "hash" => {
-            format!("{:x}: {}\n", service.state().zxid(), service.state().tree().totals().digest)
-        }
-        "wchc" => grouped(service.watched().map(|(path, id)| (format!("{id:#x}"), path))) + "\n",
-        "wchp" => grouped(service.watched().map(|(path, id)| (path, format!("{id:#x}")))) + "\n",
+        "hash" => writeln!(out, "{zxid:x}: {}", service.state().tree().totals().digest),
+        "wchc" => grouped(out, service.watches_by_session().map(|(id, path)| (Session(id), path))),
+        "wchp" => grouped(out, service.watches_by_path().map(|(path, id)| (path, Session(id)))),
         "wchs" => {
-            let [connections, paths, watches] = service.watch_counts();
-            format!("{connections} connections watching {paths} paths\nTotal watches:{watches}\n")
+            let [connections, paths, all] = service.watch_counts();
+            writeln!(out, "{connections} connections watching {paths} paths\nTotal watches:{all}")
         }
         _ => unreachable!("{word} is answered by the caller"),
     }
 }
 
-/// Returns the answer to `srvr`, or to `stat` if `clients` lists the connections.
-fn server(context: &Context, role: &str, clients: &str) -> String {
+/// Writes the answer to `srvr`, or to `stat` if it `has_clients`.
+fn server(out: &mut dyn Write, context: &Context, role: &str, has_clients: bool) -> io::Result<()> {
+    writeln!(out, "Zookeeper version: {VERSION}, {BUILT}")?;
+    if role == "read-only" {
+        writeln!(out, "READ-ONLY mode; serving only read-only clients")?;
+    }
+    if has_clients {
+        writeln!(out, "Clients:")?;
+        context.service.with(|service| {
+            service.connections().try_for_each(|own| writeln!(out, "{})", connection_line(own)))
+        })?;
+        writeln!(out)?;
+    }
     let figures: BTreeMap<_, _> =
         status::figures(context).into_iter().map(|(name, _, value)| (name, value)).collect();
     let zxid = context.service.with(|service| service.state().zxid());
-    let notice =
-        if role == "read-only" { "READ-ONLY mode; serving only read-only clients\n" } else { "" };
-    format!(
-        "Zookeeper version: {VERSION}, {BUILT}\n{notice}{clients}Latency min/avg/max: {}/{}/{}\n\
-         Received: {}\nSent: {}\nConnections: {}\nOutstanding: {}\nZxid: {zxid:#x}\nMode: {role}\n\
-         Node count: {}\n",
+    writeln!(
+        out,
+        "Latency min/avg/max: {}/{}/{}\nReceived: {}\nSent: {}\nConnections: {}\n\
+         Outstanding: {}\nZxid: {zxid:#x}\nMode: {role}\nNode count: {}",
         figures["min_latency"],
         figures["avg_latency"],
         figures["max_latency"],
@@ -243,14 +240,28 @@ fn environment() -> String {
     )
 }
 
-fn lines(lines: impl Iterator<Item = String>) -> String {
-    lines.map(|line| line + "\n").collect()
+/// The ID of a session, which is shown in hexadecimal.
+#[derive(Clone, Copy, PartialEq)]
+struct Session(i64);
+
+impl Display for Session {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:#x}", self.0)
+    }
 }
 
-/// Groups pairs of a heading and an item. Prints each heading once, with its items indented below
-/// it.
-fn grouped<H: Ord + ToString>(items: impl Iterator<Item = (H, impl std::fmt::Display)>) -> String {
-    let mut groups: BTreeMap<H, String> = BTreeMap::new();
-    items.for_each(|(heading, item)| *groups.entry(heading).or_default() += &format!("\t{item}\n"));
-    groups.into_iter().map(|(heading, items)| heading.to_string() + "\n" + &items).collect()
+/// Writes pairs of a heading and an item, and then an empty line. Consecutive items with the same
+/// heading are indented below one line with it.
+fn grouped<H: Display + PartialEq + Copy>(
+    out: &mut dyn Write,
+    pairs: impl Iterator<Item = (H, impl Display)>,
+) -> io::Result<()> {
+    let mut last = None;
+    for (heading, item) in pairs {
+        if last.replace(heading) != Some(heading) {
+            writeln!(out, "{heading}")?;
+        }
+        writeln!(out, "\t{item}")?;
+    }
+    writeln!(out)
 }

@@ -7,7 +7,7 @@ use jangada::raw::Handle;
 use jangada_ops::prometheus::Exposition;
 use jangada_ops::{Application, Published, Usage};
 
-use super::{COMMAND_VERSION, server_of};
+use super::{COMMAND_VERSION, Context, server_of};
 use crate::machine::Machine;
 use crate::service::Shared;
 use crate::state::Command;
@@ -24,9 +24,10 @@ pub(crate) struct TreeApplication {
 }
 
 impl TreeApplication {
-    pub(crate) fn new(service: Shared, handle: Handle<Machine>) -> TreeApplication {
+    pub(crate) fn new(context: &Context, handle: Handle<Machine>) -> TreeApplication {
+        let service = context.service.clone();
         let memory_bytes_max =
-            jangada_listen::memory_limit().map_or(u64::MAX, |limit| limit / MEMORY_DIVISOR);
+            context.config.memory_limit.map_or(u64::MAX, |limit| limit / MEMORY_DIVISOR);
         TreeApplication { service, handle, memory_bytes_max }
     }
 }

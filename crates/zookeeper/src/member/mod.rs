@@ -32,6 +32,7 @@ use std::sync::{Arc, OnceLock};
 pub(crate) use application::TreeApplication;
 use jangada::raw::{Handle, NodeMetrics};
 use jangada::{NodeError, NodeId};
+use jangada_listen::Limiter;
 use jangada_ops::audit::AuditLog;
 use jangada_ops::backup::BackupError;
 use jangada_ops::{LocalMember, Metrics, Runtime, TokioRuntime};
@@ -95,6 +96,8 @@ pub(crate) struct Context {
     pub(crate) config: Config,
     pub(crate) service: Shared,
     pub(crate) census: census::Census,
+    /// The limiter of all ports for clients.
+    pub(crate) limiter: Limiter,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) audit_log: Option<AuditLog>,
     /// The running member. It is unset while the server is a newcomer.

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use jangada_ops::audit::{AuditLog, Outcome, RequestLine, Text};
 use serde::Serialize;
 
-use super::connection::{Connection, ConnectionId, Work};
+use super::connection::{Connection, ConnectionId, Pending, Work};
 use super::{ChangeKind, Effects, Service};
 use crate::acl::{Identities, Rules};
 use crate::wire::{Code, Operation, Request, Write};
@@ -141,6 +141,15 @@ impl Connection {
         let actions = if has_changes { changed.collect() } else { actions_of(&write, ending) };
         let line = |action| Audited { identities: identities.clone(), action, ending };
         audited.extend(actions.into_iter().map(line));
+    }
+
+    /// Notes some `effects` of the oldest unanswered write, which has more to come.
+    pub(super) fn audit_part(&mut self, effects: &Effects, zxid: i64) {
+        if let Some(Pending { frame, work: Work::Write { identities, .. } }) = self.pending.front()
+        {
+            let (request, identities) = (frame.bytes.slice(4..), identities.clone());
+            self.audit_write(&request, &identities, effects, 0, zxid);
+        }
     }
 
     /// Notes that the unanswered writes will get no answer.

@@ -24,7 +24,7 @@ const BACKLOG_BYTES_MAX: usize = 128 << 20;
 /// The memory of a request in a connection's queues, without its bytes.
 const FRAME_BYTES: usize = 128;
 
-/// The places that an empty queue keeps. A burst of requests leaves thousands.
+/// The free places that a queue always keeps. A burst of requests leaves thousands.
 const QUEUE_PLACES_KEPT: usize = 16;
 
 /// The size of an event's frame, without its path.
@@ -90,6 +90,8 @@ pub(crate) struct Connection {
     pub(super) pending: VecDeque<Pending>,
     /// The memory of the frames in `inbox` and `pending`, in bytes.
     pub(super) held_bytes: usize,
+    /// The part of `held_bytes` for the writes in `pending`.
+    pub(super) write_bytes: usize,
     /// The expected size of the replies to the reads in `pending`, in bytes.
     pub(super) promised_bytes: usize,
     /// The size of the largest write since the last moment without unanswered writes, in bytes.
@@ -229,6 +231,7 @@ impl Connection {
             has_quorum: None,
             pending: VecDeque::new(),
             held_bytes: 0,
+            write_bytes: 0,
             promised_bytes: 0,
             largest_write_bytes: 0,
             serial_sent: 0,
@@ -274,6 +277,7 @@ impl Connection {
         self.phase = Phase::Closed;
         self.waiting = None;
         self.held_bytes = 0;
+        self.write_bytes = 0;
         self.promised_bytes = 0;
         self.inbox.clear();
         self.pending.clear();
@@ -338,11 +342,15 @@ impl Connection {
         self.memory.finish(std::mem::take(&mut self.output).into())
     }
 
-    /// Frees what a burst of requests has left in the queues.
+    /// Frees what a burst of requests has left in the queues, once three quarters of it are unused.
     pub(super) fn shrink_queues(&mut self) {
-        self.inbox.shrink_to(QUEUE_PLACES_KEPT);
-        self.pending.shrink_to(QUEUE_PLACES_KEPT);
-        self.answered.shrink_to(QUEUE_PLACES_KEPT);
+        let places = |used: usize, places: usize| match places > 4 * used + QUEUE_PLACES_KEPT {
+            true => QUEUE_PLACES_KEPT.max(2 * used),
+            false => places,
+        };
+        self.inbox.shrink_to(places(self.inbox.len(), self.inbox.capacity()));
+        self.pending.shrink_to(places(self.pending.len(), self.pending.capacity()));
+        self.answered.shrink_to(places(self.answered.len(), self.answered.capacity()));
     }
 
     /// Queues the event of a watch, unless the connection is closed.

@@ -199,10 +199,16 @@ impl Service {
     pub fn apply(&mut self, command: &[u8], index: u64, time_ms: u64) -> Result<u64, Malformed> {
         let mut effects = std::mem::take(&mut self.effects);
         let outcome = self.state.apply(Command::decode(command)?, index, time_ms, &mut effects)?;
-        if !self.watches.is_empty() {
-            let mut verdicts = Verdicts::new();
-            effects.changes.iter().for_each(|change| self.announce(change, &mut verdicts));
+        if let Outcome::Ended { session, owner, is_requested } = outcome {
+            while self.state.remove_ephemerals(session, &mut effects) {
+                self.announce_all(&effects.changes);
+                if is_requested && let Some(own) = self.connections.get_mut(&ConnectionId(owner)) {
+                    own.audit_part(&effects, self.state.zxid());
+                }
+                effects.changes.clear();
+            }
         }
+        self.announce_all(&effects.changes);
         match outcome {
             Outcome::Nothing => {}
             Outcome::Opened => {
@@ -257,9 +263,16 @@ impl Service {
             .for_each(|connection| connection.statistics = Statistics::default());
     }
 
-    /// Returns each pair of a watched path and a session that watches it.
-    pub(crate) fn watched(&self) -> impl Iterator<Item = (&str, i64)> {
+    /// Returns each pair of a watched path and a session that watches it, ordered by path.
+    pub(crate) fn watches_by_path(&self) -> impl Iterator<Item = (&str, i64)> {
         self.watches.all().filter_map(|(path, id)| Some((path, self.connections.get(&id)?.session)))
+    }
+
+    /// Returns the same pairs, with those of each connection together.
+    pub(crate) fn watches_by_session(&self) -> impl Iterator<Item = (i64, &str)> {
+        let of = |(id, connection): (&ConnectionId, &Connection)| (*id, connection.session);
+        let sessions = self.connections.iter().map(of);
+        sessions.flat_map(|(id, session)| self.watches.of(id).map(move |path| (session, path)))
     }
 
     /// How many connections have watches, on how many paths, and how many pairs of both there are.
@@ -295,6 +308,13 @@ impl Service {
         }
     }
 
+    fn announce_all(&mut self, changes: &[Change]) {
+        if !self.watches.is_empty() {
+            let mut verdicts = Verdicts::new();
+            changes.iter().for_each(|change| self.announce(change, &mut verdicts));
+        }
+    }
+
     /// Sends the events for a change: first the event of the node, and then that of its parent.
     fn announce(&mut self, Change { path, acl, kind, .. }: &Change, verdicts: &mut Verdicts) {
         let (own, parent) = match kind {
@@ -321,6 +341,10 @@ impl Service {
             if acl.is_public(acl::READ) || *verdicts.entry((id, *acl.id())).or_insert_with(check) {
                 connection.send_event(kind, path, self.state.zxid());
                 connection.wake(&mut self.woken);
+            }
+            // The rest of a long multi need not visit a watcher whose output has overflowed.
+            if connection.is_closed() {
+                self.watches.remove_all(id);
             }
         }
     }

@@ -79,6 +79,8 @@ pub struct Step {
     pub is_closed: bool,
     /// The memory of the connection's unanswered requests, in bytes.
     pub request_bytes: usize,
+    /// The part of `request_bytes` for writes that have been proposed.
+    pub write_bytes: usize,
     /// The memory of the connection's watches and identities, in bytes.
     pub lasting_bytes: usize,
     /// The lowest serial number that has not been answered.
@@ -195,15 +197,13 @@ impl Service {
         if can_send && step.output.is_empty() && connection.output.is_empty() {
             step.wanted_bytes = connection.wanted_bytes;
         }
-        // An idle client sends only pings.
-        if connection.outstanding() == 0 && connection.last_request.1 == op::PING {
-            connection.shrink_queues();
-        }
+        connection.shrink_queues();
         step.unanswered = connection.serial_unanswered();
         step.is_closed = connection.is_closed() && connection.output.is_empty();
         step.wants_input =
             connection.inbox.len() < PENDING_MAX && connection.held_bytes < HELD_BYTES_MAX;
         step.request_bytes = connection.held_bytes;
+        step.write_bytes = connection.write_bytes;
         step.lasting_bytes = self.watches.bytes_of(id) + connection.identities.bytes();
         step
     }
@@ -568,6 +568,7 @@ impl Pipeline<'_> {
         let mut frame = connection.take_from_inbox();
         frame.memory_bytes += connection.identities.bytes();
         connection.held_bytes += connection.identities.bytes();
+        connection.write_bytes += frame.memory_bytes;
         let admission = refusal.map_or(Admission::Granted, Admission::Refused);
         let work = Work::Write { identities: connection.identities.clone(), admission };
         let pending = Pending { frame, work };
@@ -645,6 +646,7 @@ impl Pipeline<'_> {
             panic!("service invariant 1: a write is applied before the requests ahead of it");
         };
         connection.serial_answered += 1;
+        connection.write_bytes -= frame.memory_bytes;
         if connection.serial_answered == connection.serial_sent {
             connection.largest_write_bytes = 0;
         }

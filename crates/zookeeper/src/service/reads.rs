@@ -3,6 +3,7 @@
 //!
 //! The size of a reply is known before the read runs, so the connection can take the memory first.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use bytes::BufMut;
@@ -16,10 +17,11 @@ use crate::state::State;
 use crate::tree::Node;
 use crate::wire::{AclEntry, Code, Put, Read, WatchLists, op, put_acl, put_failed_part, put_reply};
 
-/// Limits the reply to a multiRead, whose request can name one large node many thousand times.
-const MULTI_BYTES_MAX: usize = 64 << 20;
+/// Limits what a multiRead repeats, as does the limiter's total for responses. Its request can name
+/// one large node many thousand times.
+const REPEATED_BYTES_MAX: usize = 64 << 20;
 
-/// Limits any other reply to what the length of a frame can express.
+/// Limits a reply to what the length of a frame can express. The member's memory limits it too.
 const REPLY_BYTES_MAX: usize = i32::MAX as usize;
 
 /// More than a reply takes besides its data, names and ACL: its header, some lengths and a Stat.
@@ -68,13 +70,24 @@ pub(super) fn reply_bytes(
         | Read::RemoveWatches { .. }
         | Read::Ping => 0,
     };
-    let (bytes, bytes_max) = match read {
-        Read::Multi(parts) => {
-            (parts.iter().map(|part| FIXED_BYTES + of_part(part)).sum(), MULTI_BYTES_MAX)
+    let mut bytes = FIXED_BYTES + of_part(read);
+    let mut repeated_bytes = 0;
+    if let Read::Multi(parts) = read {
+        let mut seen = BTreeSet::new();
+        for part in parts {
+            let part_bytes = of_part(part);
+            bytes += FIXED_BYTES + part_bytes;
+            if let Read::GetData { path, .. } | Read::GetChildren { path, .. } = part
+                && !seen.insert((matches!(part, Read::GetData { .. }), path))
+            {
+                repeated_bytes += part_bytes;
+            }
         }
-        _ => (of_part(read), REPLY_BYTES_MAX),
-    };
-    Some(FIXED_BYTES + bytes).filter(|bytes| *bytes <= bytes_max).ok_or(Code::MarshallingError)
+    }
+    let memory = &connection.memory;
+    let fits = bytes <= memory.bytes_max().min(REPLY_BYTES_MAX)
+        && repeated_bytes <= memory.total_bytes().min(REPEATED_BYTES_MAX);
+    if fits { Ok(bytes) } else { Err(Code::MarshallingError) }
 }
 
 /// The parts of the service that are needed to answer a read of the connection `id`.

@@ -1,6 +1,8 @@
 //! Tests the service with two members that share one log. Each test decides which proposals commit,
 //! and in which order.
 
+#[path = "../../../../tests/support/amplification.rs"]
+mod amplification;
 mod costs;
 
 use std::task::Waker;
@@ -18,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(6);
 
 struct Cluster {
     members: [Shared; 2],
-    /// The limiter of a server with 256 MiB, which both members use.
+    /// The limiter that both members use. By default it is that of a server with 256 MiB.
     limiter: Limiter,
     index: u64,
     now: Duration,
@@ -32,11 +34,15 @@ struct Session {
 
 impl Cluster {
     fn new() -> Cluster {
+        Cluster::within(&Limits::for_connections_of(32 << 10, Some(256 << 20)))
+    }
+
+    fn within(limits: &Limits) -> Cluster {
         let rules = Rules { has_ttls: true, enforces_quotas: true, ..Rules::default() };
         let members = [0, 1 << 32]
             .map(|entropy| Shared::new(Settings { rules, ..Settings::default() }, entropy));
         members.iter().for_each(|member| member.with(|service| service.set_mode(Mode::Serving)));
-        let limiter = Limiter::new(&Limits::for_connections_of(32 << 10, Some(256 << 20)));
+        let limiter = Limiter::new(limits);
         let mut cluster = Cluster { members, limiter, index: 0, now: Duration::ZERO };
         empty_tree(1).iter().for_each(|command| cluster.commit(command));
         cluster

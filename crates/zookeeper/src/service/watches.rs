@@ -7,7 +7,7 @@
 //! recursive watch on `/`. When `/a/b` is deleted, A and C get `Deleted` for `/a/b`, and then B
 //! gets `ChildrenChanged` for `/a`. The watches of A and B are removed, and that of C stays.
 
-use std::collections::btree_map::Range;
+use std::collections::btree_map::{Entry, Range};
 use std::collections::{BTreeMap, BTreeSet};
 
 use smol_str::SmolStr;
@@ -47,9 +47,9 @@ pub(super) struct Watches {
     by_path: BTreeMap<(SmolStr, ConnectionId), Kinds>,
     /// The watched paths of each connection, so that its watches can be removed without a search.
     by_connection: BTreeMap<ConnectionId, WatchedPaths>,
-    /// How many of the watches are recursive. While there are none, a change need not check the
-    /// ancestors of its node.
-    recursive: usize,
+    /// How many recursive watches there are on paths of each length. A change looks only for those
+    /// ancestors of its node that have one of these lengths.
+    recursive: BTreeMap<usize, usize>,
     /// How many distinct paths are watched.
     paths: usize,
 }
@@ -76,6 +76,11 @@ impl Watches {
         self.by_path.keys().map(|(path, id)| (&**path, *id))
     }
 
+    /// Returns the paths that a connection watches.
+    pub(super) fn of(&self, id: ConnectionId) -> impl Iterator<Item = &str> {
+        self.by_connection.get(&id).into_iter().flat_map(|own| &own.paths).map(|path| &**path)
+    }
+
     /// Returns the numbers of watching connections, of watched paths, and of pairs of the two.
     pub(super) fn counts(&self) -> [usize; 3] {
         [self.by_connection.len(), self.paths, self.by_path.len()]
@@ -98,12 +103,14 @@ impl Watches {
         self.paths += usize::from(known.is_none());
         let path = known.unwrap_or(path);
         let kinds = self.by_path.entry((path.clone(), id)).or_default();
+        if kind & !*kinds & RECURSIVE != 0 {
+            *self.recursive.entry(path.len()).or_default() += 1;
+        }
         if *kinds == 0 {
             let own = self.by_connection.entry(id).or_default();
             own.bytes += WATCH_BYTES + path.len();
             own.paths.insert(path);
         }
-        self.recursive += usize::from(kind & !*kinds & RECURSIVE != 0);
         *kinds |= kind;
     }
 
@@ -112,7 +119,14 @@ impl Watches {
     pub(super) fn remove(&mut self, id: ConnectionId, path: &SmolStr, removed: Kinds) {
         let key = (path.clone(), id);
         let Some(kinds) = self.by_path.get_mut(&key) else { return };
-        self.recursive -= usize::from(removed & *kinds & RECURSIVE != 0);
+        if removed & *kinds & RECURSIVE != 0
+            && let Entry::Occupied(mut count) = self.recursive.entry(path.len())
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
         *kinds &= !removed;
         if *kinds != 0 {
             return;
@@ -145,10 +159,12 @@ impl Watches {
         let key = SmolStr::new(path);
         let mut ids: Vec<ConnectionId> = self.watchers(&key, one_shot | lasting).collect();
         ids.iter().for_each(|id| self.remove(*id, &key, one_shot));
-        if self.recursive > 0 && lasting & RECURSIVE != 0 {
+        if !self.recursive.is_empty() && lasting & RECURSIVE != 0 {
             let above = |path| tree::parent_of(path).filter(|parent| *parent != path);
             for ancestor in std::iter::successors(above(path), |path| above(*path)) {
-                ids.extend(self.watchers(&ancestor.into(), RECURSIVE));
+                if self.recursive.contains_key(&ancestor.len()) {
+                    ids.extend(self.watchers(&ancestor.into(), RECURSIVE));
+                }
             }
             ids.sort_unstable();
             ids.dedup();

@@ -54,6 +54,9 @@ use crate::wire::{Code, Malformed, Operation, Put, Reconfig, Request, Write, acl
 /// list of ephemeral nodes.
 const SESSION_BYTES: u64 = 640;
 
+/// How many ephemeral nodes of an ended session are deleted between two looks at the changes.
+const EPHEMERALS_AT_ONCE: usize = 1024;
+
 /// The state that every member builds by applying the log.
 #[derive(Debug)]
 pub(crate) struct State {
@@ -103,6 +106,7 @@ pub(crate) enum Outcome {
     /// in [`Effects`].
     Written { owner: Owner, error: i32 },
     /// A session has ended: at its client's request if `is_requested`, and otherwise by expiry.
+    /// The caller must [remove its nodes](State::remove_ephemerals) before anything else happens.
     Ended { session: i64, owner: Owner, is_requested: bool },
 }
 
@@ -241,7 +245,7 @@ impl State {
             }
             Command::Write(write) => self.write(&write, now, effects)?,
             Command::Expire { session, owner } if self.is_owner(session, owner) => {
-                self.end(session, now, effects);
+                self.sessions.remove(&session);
                 Outcome::Ended { session, owner, is_requested: false }
             }
             Command::Collect { path, unused_ms } => {
@@ -368,18 +372,25 @@ impl State {
             }
             Write::Reconfig(request) => self.reconfig(&request, caller, now, effects),
             Write::CloseSession => {
-                self.end(session, now, effects);
+                self.sessions.remove(&session);
                 return Ok(Outcome::Ended { session, owner, is_requested: true });
             }
         };
         Ok(Outcome::Written { owner, error: result.err().map_or(0, |code| code as i32) })
     }
 
-    /// Ends a session, and deletes all its ephemeral nodes under one zxid.
-    fn end(&mut self, session: i64, now: Moment, effects: &mut Effects) {
-        self.sessions.remove(&session);
-        let paths = self.tree.ephemerals().get(&session).cloned().unwrap_or_default();
+    /// Deletes up to [`EPHEMERALS_AT_ONCE`] ephemeral nodes of the `session` that the last command
+    /// has ended, under that command's zxid. Returns whether more are left.
+    ///
+    /// A session can own most of the tree, and the changes of all its nodes would double that
+    /// memory. So the caller takes the changes out of `effects` between two calls.
+    pub(crate) fn remove_ephemerals(&mut self, session: i64, effects: &mut Effects) -> bool {
+        let owned = self.tree.ephemerals().get(&session).into_iter().flatten();
+        let paths: Vec<_> = owned.take(EPHEMERALS_AT_ONCE).cloned().collect();
+        // A deletion stores no time.
+        let now = Moment { zxid: self.zxid, time_ms: 0 };
         Transaction::new(&mut self.tree, now, effects).remove_all(paths.iter().map(|path| &**path));
+        self.tree.ephemerals().contains_key(&session)
     }
 
     /// Applies a reconfig, and replies with the new data and Stat of `/zookeeper/config`.

@@ -9,6 +9,7 @@ use smol_str::SmolStr;
 
 use super::quota::Usage;
 use crate::acl::Acl;
+use crate::visits;
 use crate::wire::{Malformed, Reader, Stat};
 
 /// The longest TTL in milliseconds, which fills the low 40 bits of [`Stored::owner`].
@@ -111,7 +112,8 @@ impl Node {
 
     /// The children, ordered by name.
     pub(crate) fn children(&self) -> impl Iterator<Item = (&SmolStr, &Arc<Node>)> {
-        self.children.iter().flat_map(|children| children.by_name.iter())
+        let all = self.children.iter().flat_map(|children| children.by_name.iter());
+        all.inspect(|_| visits::count(1))
     }
 
     /// Returns the names of the children in order, starting at the name `first`.
@@ -124,6 +126,7 @@ impl Node {
     }
 
     pub(crate) fn child(&self, name: &str) -> Option<&Node> {
+        visits::count(1);
         self.children.as_ref()?.by_name.get(name).map(|child| &**child)
     }
 

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use jangada_consul::{Consul, Resources, Settings};
 use jangada_kv::{Command, RangeRequest};
+use jangada_listen::Limiter;
 use jangada_raft::NodeId;
 use jangada_sim::choices::Choices;
 use jangada_sim::clients::Clients;
@@ -31,6 +32,7 @@ use jangada_sim::world::{Happened, World};
 use jangada_store::{KvMember, Store};
 
 use crate::store::StoreApplication;
+use crate::workload::service::ample_limits;
 use crate::workload::service::{CallEvent, CallId, Service, SimTimer};
 use clients::{Io, Listing, Response, Shared, Wish};
 
@@ -223,7 +225,8 @@ impl ConsulClients {
 }
 
 async fn send(consul: Consul<KvMember<SimTimer>>, request: http::Request<Bytes>) -> Bytes {
-    Response::encode(&consul.answer(request, (Ipv4Addr::LOCALHOST, 0).into()).await)
+    let limiter = Limiter::new(&ample_limits());
+    Response::encode(&consul.answer(request, (Ipv4Addr::LOCALHOST, 0).into(), &limiter).await)
 }
 
 /// Compacts all history, so that members forget which keys were deleted.

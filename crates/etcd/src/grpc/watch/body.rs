@@ -28,7 +28,7 @@ use jangada_store::{MemberApi, request_text};
 use tonic::Status;
 
 use super::leader::LeaderWatch;
-use super::memory::ResponseMemory;
+use super::memory::StreamMemory;
 use super::outgoing::{Outgoing, SHARED_BYTES};
 use super::requests::{NO_WATCHER, answer};
 use super::ticks::Ticks;
@@ -90,7 +90,7 @@ pub(super) struct WatchBody<B: MemberApi, R> {
     /// Charges what the stream keeps between polls, apart from large events and shared lists.
     kept: Grant,
     /// Charges the events that have not been sent.
-    event_memory: Arc<ResponseMemory>,
+    event_memory: Arc<StreamMemory>,
     /// Set while the next events wait for memory.
     reserving: Option<Reserving>,
     /// Set while the next events are being read from the storage engine.
@@ -122,7 +122,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         let election_timeout = context.settings.election_timeout;
         let leader = wants_leader(credentials.headers)
             .then(|| LeaderWatch::new(&context.api, election_timeout));
-        let event_memory = Arc::new(ResponseMemory::new(context.share.clone(), call.event_buffers));
+        let event_memory = Arc::new(StreamMemory::new(context.share.clone(), call.event_buffers));
         WatchBody {
             stream: WatchStream::new(context.api.store()).counted_in(event_memory.clone()),
             event_memory,

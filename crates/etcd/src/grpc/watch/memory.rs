@@ -21,16 +21,16 @@ pub(crate) enum EventBuffers {
 }
 
 /// One stream's access to the memory for responses.
-pub(super) struct ResponseMemory {
+pub(super) struct StreamMemory {
     share: Share,
     buffers: EventBuffers,
     /// What the stream has waited for. The next response may take as much in any case.
     reserved: Mutex<Option<Grant>>,
 }
 
-impl ResponseMemory {
-    pub(super) fn new(share: Share, buffers: EventBuffers) -> ResponseMemory {
-        ResponseMemory { share, buffers, reserved: Mutex::default() }
+impl StreamMemory {
+    pub(super) fn new(share: Share, buffers: EventBuffers) -> StreamMemory {
+        StreamMemory { share, buffers, reserved: Mutex::default() }
     }
 
     /// Waits in the limiter's queue until the next response may take `bytes`.
@@ -50,7 +50,7 @@ impl ResponseMemory {
     }
 }
 
-impl EventMemory for ResponseMemory {
+impl EventMemory for StreamMemory {
     fn claim(
         &self,
         list: Arc<dyn Any + Send + Sync>,

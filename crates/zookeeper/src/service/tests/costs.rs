@@ -3,6 +3,7 @@
 use allocation_counter::measure;
 use jangada_listen::{Resource, ResponseMemory};
 
+use super::amplification::{Allowance, Draw, Size, Subject, search};
 use super::*;
 use crate::wire::{AclEntry, put_acl};
 
@@ -75,69 +76,113 @@ impl Cluster {
     }
 }
 
-/// Draws a valid request for the tree of the test below. The sizes range from nothing to thousands,
-/// because a request amplifies where two of them multiply.
-fn draw_request(random: &mut fastrand::Rng) -> Bytes {
-    const PATHS: [&str; 4] = ["/large", "/wide", "/guarded", "/new"];
-    let size = |random: &mut fastrand::Rng, bits| 1_usize << random.u32(0..=bits);
-    let path = PATHS[random.usize(..PATHS.len())];
-    let count = size(random, 7);
-    let scheme = if random.bool() { "auth" } else { "world" };
-    let (entries, is_varied) = (size(random, 6), random.bool());
-    let (first, mode) = (random.usize(..100_000), random.i32(2..4));
-    let acl = |at| acl_of(scheme, first + if is_varied { at } else { 0 }, entries);
-    let data_bytes = size(random, 10);
-    let write = |at| match first % 3 {
+/// A client with a drawn number of users, and another that watches the whole tree.
+struct ZooKeeper {
+    cluster: Cluster,
+    session: Session,
+    watcher: Session,
+    /// The bytes of the identities that each write carries.
+    identity_bytes: usize,
+}
+
+/// A node with much data, one with many children, one with a long ACL, and one for new nodes.
+const PATHS: [&str; 4] = ["/large", "/wide", "/guarded", "/new"];
+
+/// Draws a multi whose parts are alike, and describes it.
+fn draw_multi(draw: &mut Draw) -> (Bytes, String) {
+    let (path, count, kind) = (draw.pick(&PATHS), draw.size(128), draw.below(6));
+    let (scheme, entries) = (draw.pick(&["auth", "world"]), draw.size(64));
+    let (first, step, mode) = (draw.below(100_000), draw.below(2), draw.pick(&[2, 3]));
+    let data_bytes = draw.size(1024);
+    let usage = format!("/zookeeper/quota{path}/zookeeper_stats");
+    let part = |at| match kind {
         0 => set(path, &"x".repeat(data_bytes)),
-        _ => create_with(&format!("{path}/n"), data_bytes, &acl(at), mode),
+        1 => with_number(op::CHECK, path, -1),
+        2 if at % 2 == 0 => delete(&usage),
+        2 => create(&usage, "", 0),
+        _ => {
+            let acl = acl_of(scheme, first + step * at, entries);
+            create_with(&format!("{path}/n"), data_bytes, &acl, mode)
+        }
     };
-    match random.u32(..8) {
-        0 => multi_read(if random.bool() { op::GET_DATA } else { op::GET_CHILDREN }, path, count),
-        1 => with_number(op::GET_CHILDREN, path, -1),
-        2 => request(op::GET_ACL, |out| out.put_string(path)),
-        3 => request(op::GET_EPHEMERALS, |out| out.put_string(path)),
-        4 => write(0),
-        _ => multi(&(0..count).map(write).collect::<Vec<_>>()),
+    let parts: Vec<_> = (0..count.next_multiple_of(2)).map(part).collect();
+    (multi(&parts), format!("{count} of kind {kind} on {path}, {entries} of {scheme}"))
+}
+
+impl Subject for ZooKeeper {
+    type Request = Bytes;
+
+    /// A part of 50 bytes makes a node, its change and its reply on each of two members, and `auth`
+    /// may expand eightfold.
+    const ALLOWANCE: Allowance =
+        Allowance { fixed_bytes: 32 << 10, per_byte: 64, per_granted_byte: 1 };
+
+    fn new(limits: &Limits, draw: &mut Draw) -> ZooKeeper {
+        let mut cluster = Cluster::within(&Limits { connection_bytes: 32 << 10, ..limits.clone() });
+        let (session, watcher) = (cluster.connect(0, None), cluster.connect(1, None));
+        let logins: Vec<_> = (0..draw.pick(&[2, 64, 512, 512])).map(login).collect();
+        cluster.ask(&session, &logins);
+        let large = create_with("/large", MIB / 4, &acl_of("world", 0, 1), 0);
+        let guarded = create_with("/guarded", 0, &acl_of("auth", 0, 8), 0);
+        let tree = [large, create("/wide", "", 0), guarded, create("/new", "", 0)];
+        assert_eq!(cluster.ask(&session, &tree), "ok ok ok ok");
+        cluster.ask(&session, &[multi(&vec![create("/wide/child-", "", 3); 2000])]);
+        for quota in PATHS.map(|path| format!("/zookeeper/quota{path}")) {
+            let limits = create(&format!("{quota}/zookeeper_limits"), "count=-1,bytes=-1", 0);
+            let usage = create(&format!("{quota}/zookeeper_stats"), "", 0);
+            assert_eq!(cluster.ask(&session, &[create(&quota, "", 0), limits, usage]), "ok ok ok");
+        }
+        cluster.ask(&watcher, &[with_number(op::ADD_WATCH, "/", 1)]);
+        ZooKeeper { cluster, session, watcher, identity_bytes: 50 * logins.len() }
+    }
+
+    fn draw(&mut self, draw: &mut Draw) -> (Bytes, usize, String) {
+        let (path, count, kind) = (draw.pick(&PATHS), draw.size(1024), draw.below(10));
+        let read = match kind {
+            0 => multi_read(op::GET_DATA, path, count),
+            1 => multi_read(op::GET_CHILDREN, path, count),
+            2 => with_number(op::GET_CHILDREN, path, -1),
+            3 => request(op::GET_ACL, |out| out.put_string(path)),
+            4 => request(op::GET_EPHEMERALS, |out| out.put_string(path)),
+            _ => {
+                let (write, words) = draw_multi(draw);
+                let bytes = write.len() + self.identity_bytes;
+                return (write, bytes, words);
+            }
+        };
+        let bytes = read.len() + self.identity_bytes;
+        (read, bytes, format!("{count} of read {kind} on {path}"))
+    }
+
+    fn answer(&mut self, request: Bytes) -> bool {
+        let first = self.cluster.step(&self.session, &[request]);
+        first.proposals.iter().for_each(|(_, command)| self.cluster.commit(command));
+        let second = self.cluster.step(&self.session, &[]);
+        self.cluster.step(&self.watcher, &[]);
+        let reply = if first.output.is_empty() { second.output } else { first.output };
+        let mut frames = Reader(&reply);
+        let last = std::iter::from_fn(|| frames.buffer().ok()?).last();
+        // The error follows the xid and the zxid.
+        last.expect("the request is answered")[12..16] == [0; 4]
+    }
+
+    fn limiter(&self) -> &Limiter {
+        &self.cluster.limiter
+    }
+
+    fn size(&self) -> Size {
+        let totals = self.cluster.members[0].with(|service| service.state.tree().totals());
+        Size { records: totals.nodes, bytes: totals.bytes }
+    }
+
+    fn visits(&self) -> u64 {
+        crate::visits::VISITS.get()
     }
 }
 
 #[test]
-fn no_request_takes_memory_out_of_proportion_to_its_size_and_to_its_grant() {
-    // A part of 50 bytes makes a node, its change and its reply on each of two members, and `auth`
-    // may expand eightfold.
-    const FACTOR: usize = 64;
-    for seed in 0..8 {
-        let mut random = fastrand::Rng::with_seed(seed);
-        let mut cluster = Cluster::new();
-        let session = cluster.connect(0, None);
-        let logins: Vec<_> = (0..1 << seed).map(login).collect();
-        cluster.ask(&session, &logins);
-        let open = acl_of("world", 0, 1);
-        let children: Vec<_> = (0..1000).map(|_| create("/wide/child-", "", 3)).collect();
-        let guarded = create_with("/guarded", 0, &acl_of("auth", 0, 8), 0);
-        let tree = [create_with("/large", MIB / 4, &open, 0), create("/wide", "", 0), guarded];
-        assert_eq!(cluster.ask(&session, &tree), "ok ok ok");
-        cluster.ask(&session, &[multi(&children), create("/new", "", 0)]);
-
-        for number in 0..40 {
-            let request = draw_request(&mut random);
-            let own_bytes = request.len() + 50 * logins.len();
-            let mut granted_bytes = 0;
-            let taken = measure(|| {
-                let first = cluster.step(&session, &[request]);
-                first.proposals.iter().for_each(|(_, command)| cluster.commit(command));
-                let second = cluster.step(&session, &[]);
-                granted_bytes = cluster.response_bytes();
-                assert!(first.output.len() + second.output.len() > 0, "the request is answered");
-            });
-            let bytes_max = FACTOR * own_bytes + granted_bytes + (32 << 10);
-            assert!(
-                taken.bytes_max as usize <= bytes_max,
-                "seed {seed}: request {number} of {own_bytes} bytes took {}",
-                taken.bytes_max
-            );
-        }
-    }
+fn no_request_costs_out_of_proportion() {
+    search::<ZooKeeper>();
 }
 
 #[test]
@@ -252,6 +297,30 @@ fn the_events_of_one_multi_for_many_watchers_stay_within_twice_the_total() {
     let output = |service: &mut Service| service.connections().map(|own| own.output.len()).sum();
     let queued: usize = cluster.members[1].with(output);
     assert!((16 * MIB..34 * MIB).contains(&queued), "{queued} bytes");
+}
+
+#[test]
+fn a_session_ends_with_all_its_nodes_and_takes_no_memory_for_them() {
+    const NODES: usize = 20_000;
+    let mut cluster = Cluster::new();
+    let (owner, watcher) = (cluster.connect(0, None), cluster.connect(1, None));
+    cluster.ask(&owner, &[multi(&vec![create("/node-", "", 3); NODES])]);
+    cluster.ask(&watcher, &[watch("/node-0000000000"), watch("/node-0000019999")]);
+    let closing = request(op::CLOSE_SESSION, |_| {});
+    let taken = measure(|| assert_eq!(cluster.ask(&owner, &[closing]), "ok"));
+    assert!(taken.bytes_max < MIB as u64, "{} bytes", taken.bytes_max);
+    assert_eq!(cluster.ask(&watcher, &[]), "event2/node-0000000000 event2/node-0000019999");
+    cluster.members[0].with(|service| assert!(service.state.tree().ephemerals().is_empty()));
+}
+
+#[test]
+fn the_audit_log_gets_each_node_of_a_session_that_its_client_closes() {
+    let mut cluster = Cluster::new();
+    cluster.members[0].with(|service| service.settings.is_audited = true);
+    let owner = cluster.connect(0, None);
+    cluster.ask(&owner, &[multi(&vec![create("/node-", "", 3); 3000])]);
+    cluster.ask(&owner, &[request(op::CLOSE_SESSION, |_| {})]);
+    assert_eq!(cluster.members[0].with(|service| service.take_audited(owner.id)).len(), 6000);
 }
 
 #[test]

@@ -29,6 +29,7 @@ use jangada_etcd::settings::{AuthSettings, TokenSettings};
 use jangada_etcd::{ApiService, Metrics, Settings, WatchResponseLimits};
 use jangada_kv::auth::RequestHeader;
 use jangada_kv::{AlarmAction, AlarmKind, COMMAND_VERSION, Command};
+use jangada_listen::Limits;
 use jangada_ops::{Cluster, LocalMemberOptions, Runtime, Startup};
 use jangada_raft::{Index, NodeId};
 use jangada_sim::choices::{Choices, mix};
@@ -77,6 +78,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
 /// many responses and fragments.
 const WATCH_RESPONSE_LIMITS: WatchResponseLimits =
     WatchResponseLimits { response_bytes: 600, fragment_bytes: Some(300) };
+
+/// Limits that no simulated client reaches. The defaults would make a run depend on the machine.
+pub(crate) fn ample_limits() -> Limits {
+    Limits { memory_bytes: 1 << 30, threads: 1 << 20, write_bytes: 1 << 30, ..Limits::least() }
+}
 
 /// How many password hashes a member computes concurrently.
 const HASHES_AT_ONCE: usize = 2;
@@ -362,6 +368,7 @@ impl Service {
             settings: Settings {
                 watch_progress_interval: PROGRESS_INTERVAL,
                 watch_response_limits: WATCH_RESPONSE_LIMITS,
+                limits: ample_limits(),
                 auth: AuthSettings {
                     bcrypt_cost: 4,
                     hashes_at_once: HASHES_AT_ONCE,

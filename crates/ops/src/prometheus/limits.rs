@@ -1,9 +1,11 @@
 //! The metrics of the limiter, which tell an operator which limit has acted.
 
 use jangada_listen::Limiter;
-use jangada_ops::prometheus::{Exposition, Kind};
 
-pub(super) fn expose(exposition: &mut Exposition, limiter: &Limiter) {
+use super::{Exposition, Kind};
+
+/// Adds how much of each limit clients use, and how often it has acted.
+pub fn expose_limits(exposition: &mut Exposition, limiter: &Limiter) {
     let usages = limiter.usage();
     let help = "The total that all clients share, in the unit of the limit.";
     let mut capacity = exposition.family("jangada_client_limit_capacity", Kind::Gauge, help);
