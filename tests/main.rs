@@ -38,6 +38,7 @@ mod migration;
 mod mirror;
 mod operator;
 mod pages;
+mod promises;
 mod raft_differential;
 mod reports;
 mod restarts;

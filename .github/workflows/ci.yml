@@ -47,6 +47,8 @@ jobs:
           - dependencies
           - advisories
           - longest
+          - amplification
+          - cgroups
           - simulation
           - simulation_operator
           - simulation_joining

@@ -9,17 +9,17 @@ use tokio::net::TcpStream;
 
 use crate::support::until;
 
-pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 /// What a client asks for in its handshake, and is given.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Session {
-    pub(super) id: i64,
-    pub(super) password: Vec<u8>,
-    pub(super) timeout_ms: i32,
-    pub(super) is_read_only: bool,
+pub(crate) struct Session {
+    pub(crate) id: i64,
+    pub(crate) password: Vec<u8>,
+    pub(crate) timeout_ms: i32,
+    pub(crate) is_read_only: bool,
 }
 
 impl Default for Session {
@@ -28,38 +28,30 @@ impl Default for Session {
     }
 }
 
-pub(super) struct Client {
-    pub(super) stream: Box<dyn Duplex>,
-    pub(super) session: Session,
+pub(crate) struct Client {
+    pub(crate) stream: Box<dyn Duplex>,
+    pub(crate) session: Session,
 }
 
 impl Client {
-    pub(super) async fn connect(port: u16) -> Client {
+    pub(crate) async fn connect(port: u16) -> Client {
         Client::resume(port, &Session::default()).await
     }
 
     /// Tries until the server answers the handshake.
-    pub(super) async fn resume(port: u16, session: &Session) -> Client {
+    pub(crate) async fn resume(port: u16, session: &Session) -> Client {
         until(async || {
             Client::greet(TcpStream::connect(("127.0.0.1", port)).await.ok()?, session).await.ok()
         })
         .await
     }
 
-    pub(super) async fn greet(
+    pub(crate) async fn greet(
         stream: impl Duplex + 'static,
         session: &Session,
     ) -> io::Result<Client> {
-        let (mut client, mut frame) =
-            (Client { stream: Box::new(stream), session: session.clone() }, Vec::new());
-        put_frame(&mut frame, |out| {
-            out.put_bytes(0, 12);
-            out.put_i32(session.timeout_ms);
-            out.put_i64(session.id);
-            out.put_buffer(Some(&session.password));
-            out.put_u8(session.is_read_only.into());
-        });
-        client.stream.write_all(&frame).await?;
+        let mut client = Client { stream: Box::new(stream), session: session.clone() };
+        client.stream.write_all(&handshake(session)).await?;
         let frame = client.frame().await?;
         let reader = &mut Reader(&frame[4..]);
         let (timeout_ms, id, password) =
@@ -68,12 +60,12 @@ impl Client {
         Ok(client)
     }
 
-    pub(super) async fn frame(&mut self) -> io::Result<Vec<u8>> {
+    pub(crate) async fn frame(&mut self) -> io::Result<Vec<u8>> {
         let mut frame = vec![0; self.stream.read_u32().await? as usize];
         self.stream.read_exact(&mut frame).await.map(|_| frame)
     }
 
-    pub(super) async fn send(&mut self, operation: i32, body: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) async fn send(&mut self, operation: i32, body: impl FnOnce(&mut Vec<u8>)) {
         let mut frame = Vec::new();
         put_frame(&mut frame, |out| {
             out.put_i32(1);
@@ -84,7 +76,7 @@ impl Client {
     }
 
     /// The body of the next reply, or its error.
-    pub(super) async fn reply(&mut self) -> Result<Vec<u8>, i32> {
+    pub(crate) async fn reply(&mut self) -> Result<Vec<u8>, i32> {
         let mut frame = self.frame().await.expect("the connection is open");
         match Reader(&frame[12..]).i32().expect("it has a header") {
             0 => Ok(frame.split_off(16)),
@@ -92,7 +84,7 @@ impl Client {
         }
     }
 
-    pub(super) async fn ask(
+    pub(crate) async fn ask(
         &mut self,
         operation: i32,
         body: impl FnOnce(&mut Vec<u8>),
@@ -101,11 +93,11 @@ impl Client {
         self.reply().await
     }
 
-    pub(super) async fn create(&mut self, path: &str, data: &str, mode: i32) -> Result<(), i32> {
+    pub(crate) async fn create(&mut self, path: &str, data: &str, mode: i32) -> Result<(), i32> {
         self.ask(op::CREATE, |out| put_create(out, path, data.as_bytes(), mode)).await.map(drop)
     }
 
-    pub(super) async fn get(&mut self, path: &str) -> Result<(String, Stat), i32> {
+    pub(crate) async fn get(&mut self, path: &str) -> Result<(String, Stat), i32> {
         let body = self.ask(op::GET_DATA, |out| {
             out.put_string(path);
             out.put_u8(0);
@@ -116,7 +108,7 @@ impl Client {
         Ok((data, reader.stat().expect("it has a Stat")))
     }
 
-    pub(super) async fn log_in(&mut self, credentials: &str) {
+    pub(crate) async fn log_in(&mut self, credentials: &str) {
         let reply = self.ask(op::AUTH, |out| {
             out.put_i32(0);
             out.put_string("digest");
@@ -125,7 +117,7 @@ impl Client {
         reply.await.expect("any password is taken");
     }
 
-    pub(super) async fn reconfig(&mut self, joining: &str, leaving: &str) -> Result<String, i32> {
+    pub(crate) async fn reconfig(&mut self, joining: &str, leaving: &str) -> Result<String, i32> {
         let body = self.ask(op::RECONFIG, |out| {
             [joining, leaving, ""].into_iter().for_each(|list| out.put_string(list));
             out.put_i64(-1);
@@ -134,8 +126,21 @@ impl Client {
     }
 }
 
+/// The first frame of a client that asks for `session`.
+pub(crate) fn handshake(session: &Session) -> Vec<u8> {
+    let mut frame = Vec::new();
+    put_frame(&mut frame, |out| {
+        out.put_bytes(0, 12);
+        out.put_i32(session.timeout_ms);
+        out.put_i64(session.id);
+        out.put_buffer(Some(&session.password));
+        out.put_u8(session.is_read_only.into());
+    });
+    frame
+}
+
 /// The answer to a four-letter word; empty if the server does not listen.
-pub(super) async fn word(port: u16, word: &str) -> String {
+pub(crate) async fn word(port: u16, word: &str) -> String {
     let mut answer = String::new();
     if let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)).await
         && stream.write_all(word.as_bytes()).await.is_ok()

@@ -11,30 +11,30 @@ use crate::support::ports::free_port;
 use crate::support::process::Process;
 use crate::support::until;
 
-pub(super) const BINARY: &str = env!("CARGO_BIN_EXE_jangada-lab");
+pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_jangada-lab");
 
 /// The settings of all servers. The digest is that of `super:test`.
 const SETTINGS: &str = "maxSessionTimeout=120000\nminSessionTimeout=100\n4lw.commands.whitelist=*\n\
                         clientPortAddress=127.0.0.1\nadmin.serverAddress=127.0.0.1\n\
                         DigestAuthenticationProvider.superDigest=super:D/InIHSb7yEEbrWz8b9l71RjZJU=\n";
 
-pub(super) struct Ensemble {
-    pub(super) servers: Vec<Server>,
-    pub(super) folder: TempDir,
+pub(crate) struct Ensemble {
+    pub(crate) servers: Vec<Server>,
+    pub(crate) folder: TempDir,
 }
 
-pub(super) struct Server {
-    pub(super) process: Option<Process>,
-    pub(super) data: PathBuf,
-    pub(super) port: u16,
-    pub(super) admin_url: String,
+pub(crate) struct Server {
+    pub(crate) process: Option<Process>,
+    pub(crate) data: PathBuf,
+    pub(crate) port: u16,
+    pub(crate) admin_url: String,
     /// Its line in the ensemble.
-    pub(super) line: String,
+    pub(crate) line: String,
 }
 
 impl Ensemble {
     /// Prepares `count` servers, which all list the first `listed`.
-    pub(super) fn plan(count: usize, listed: usize, settings: &str) -> Ensemble {
+    pub(crate) fn plan(count: usize, listed: usize, settings: &str) -> Ensemble {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let server = |id| {
             let (port, admin_url) = (free_port(), format!("http://127.0.0.1:{}", free_port()));
@@ -53,14 +53,14 @@ impl Ensemble {
         ensemble
     }
 
-    pub(super) async fn start(count: usize, settings: &str) -> Ensemble {
+    pub(crate) async fn start(count: usize, settings: &str) -> Ensemble {
         let mut ensemble = Ensemble::plan(count, count, settings);
         ensemble.start_all(0..count).await;
         ensemble
     }
 
     /// Writes a server's files, in which it names itself by a wildcard.
-    pub(super) fn configure(&self, number: usize, listed: usize, settings: &str) {
+    pub(crate) fn configure(&self, number: usize, listed: usize, settings: &str) {
         let Server { data, port, admin_url, line, .. } = &self.servers[number];
         let admin_port = admin_url.rsplit(':').next().expect("it has a port");
         let mut text = format!(
@@ -74,14 +74,14 @@ impl Ensemble {
         fs::write(data.with_extension("cfg"), text).expect("it is writable");
     }
 
-    pub(super) async fn start_all(&mut self, numbers: impl IntoIterator<Item = usize> + Clone) {
+    pub(crate) async fn start_all(&mut self, numbers: impl IntoIterator<Item = usize> + Clone) {
         numbers.clone().into_iter().for_each(|number| self.servers[number].spawn(&[]));
         for number in numbers {
             self.servers[number].mode().await;
         }
     }
 
-    pub(super) async fn leader(&self) -> usize {
+    pub(crate) async fn leader(&self) -> usize {
         until(async || {
             for (number, server) in self.servers.iter().enumerate() {
                 if word(server.port, "srvr").await.contains("Mode: leader") {
@@ -95,27 +95,27 @@ impl Ensemble {
 }
 
 impl Server {
-    pub(super) fn spawn(&mut self, flags: &[&str]) {
+    pub(crate) fn spawn(&mut self, flags: &[&str]) {
         let mut command = Command::new(BINARY);
         command.arg("zookeeper").arg(self.data.with_extension("cfg")).args(flags);
         self.process = Some(Process::start(&self.line, command, &self.data.with_extension("log")));
     }
 
-    pub(super) fn process(&mut self) -> &mut Process {
+    pub(crate) fn process(&mut self) -> &mut Process {
         self.process.as_mut().expect("it was started")
     }
 
-    pub(super) async fn kill(&mut self) {
+    pub(crate) async fn kill(&mut self) {
         self.process().kill().await;
     }
 
-    pub(super) async fn wipe(&mut self) {
+    pub(crate) async fn wipe(&mut self) {
         self.kill().await;
         fs::remove_dir_all(self.data.join("jangada")).expect("it has data");
     }
 
     /// Waits until it serves, and returns its role.
-    pub(super) async fn mode(&self) -> String {
+    pub(crate) async fn mode(&self) -> String {
         until(async || {
             assert!(
                 self.process.as_ref().is_some_and(|process| process.status().is_none()),

@@ -1,8 +1,8 @@
 //! `jangada zookeeper`, with real processes. The suites of ZooKeeper's clients, and the comparison
 //! with ZooKeeper itself, are in `tests/zookeeper-suites`.
 
-mod client;
-mod ensemble;
+pub(crate) mod client;
+pub(crate) mod ensemble;
 
 use std::fs;
 use std::process::Command;
