@@ -498,11 +498,15 @@ impl<'a> Transaction<'a> {
         let memory = &mut self.budget.memory;
         let own_bytes =
             self.single_bytes + PROPORTION_MAX * (self.read_bytes - self.repeated_bytes);
+        let unrepeated_bytes = memory_bytes.saturating_sub(MEMORY_FACTOR * self.repeated_bytes);
         let (problem, bytes_max) = match self.budget.is_limited {
             true if memory_bytes.saturating_sub(own_bytes) > memory.total_bytes() => {
                 ("repeats the same records, or reads very dense ones,", memory.total_bytes())
             }
-            true if memory_bytes > memory.bytes_max() => ("reads records", memory.bytes_max()),
+            true if unrepeated_bytes > memory.bytes_max() => ("reads records", memory.bytes_max()),
+            true if memory_bytes > memory.bytes_max() => {
+                ("repeats the same records", memory.bytes_max())
+            }
             _ => return memory.grow_to(memory_bytes).map_err(|NoRoom| Error::Needs(Need::Memory)),
         };
         let text = format!(
