@@ -70,7 +70,8 @@ fn put_guard(out: &mut Vec<u8>, path: &str) {
 }
 
 impl Front for ZooKeeper {
-    const NAMES_PERCENT: u64 = 44;
+    /// The state may take 50. The large folder takes 3 of them, and the sessions of the loads 4.
+    const NAMES_PERCENT: u64 = 40;
 
     async fn start(members: usize, memory_mib: u64, mut started: impl FnMut(Pid)) -> ZooKeeper {
         let settings = format!("audit.enable=true\njangada.memoryLimit={memory_mib}MiB");
