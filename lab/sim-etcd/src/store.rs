@@ -11,6 +11,7 @@ use jangada_kv::{
 };
 use jangada_raft::NodeId;
 use jangada_sim::disk::DiskHandle;
+use jangada_sim::world::joining::Joining;
 use jangada_sim::{Application, Choices};
 use jangada_store::KvMachine;
 use jangada_wal::Disk;
@@ -259,6 +260,11 @@ impl Application for StoreApplication {
         seed: u64,
     ) -> io::Result<(KvMachine, StoreWorker)> {
         open_with(disk, draw_options(seed))
+    }
+
+    /// Half of the clusters run with `--initial-cluster-state auto`.
+    fn joining(&self, choices: &mut Choices) -> Option<Joining<KvMachine>> {
+        (choices.below(2) == 0).then_some(jangada_sim_joining::watch)
     }
 
     fn bounds(&self, machine: &KvMachine) -> Vec<Bound> {

@@ -8,12 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use jangada::{Index, NodeId, StopReason};
 use jangada_ops::Cluster;
 use jangada_ops::joining::{Census, Declaration, Verdict};
+use jangada_sim::runtime::executor::{Machine, now_us};
 
+use crate::member::Ended;
 use crate::process::{Outcome, SimMember};
-use crate::runtime::executor::{Machine, now_us};
-use crate::runtime::member::Ended;
-use crate::runtime::network::machine_at;
-use crate::world::{Data, Kind, Name, Purpose, World, url_of};
+use crate::world::{Data, Kind, Name, Purpose, World, machine_at, url_of};
 
 /// After this time without a fault, two servers are in contact. A visit that began before may
 /// take two seconds to fail.

@@ -11,16 +11,14 @@ use jangada_ops::Cluster;
 use jangada_ops::joining::{
     Arrival, Declaration, Declared, Holdings, Policy, Source, Verdict, reconciler,
 };
+use jangada_sim::runtime::executor::{Spawner, first, random, sleep};
 use jangada_wal::Wal;
 
 use crate::ledger::Command;
+use crate::member::Ended;
 use crate::process::{Outcome, Process, SimMember, propose};
-use crate::runtime::executor::{Spawner, first, random, sleep};
-use crate::runtime::member::Ended;
+use crate::watch::FILE_INTERVAL;
 use crate::world::{Data, World, url_of};
-
-/// How often the file with the declared servers is read.
-const FILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause before a member publishes its name again.
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
@@ -115,13 +113,14 @@ async fn run_member(process: &Process, arrival: Option<InitialClusterState>) -> 
     let own = read_file(process);
     settings.advertised = own.map_or_else(|| vec![url_of(process.machine)], |own| own.peer_urls);
     match arrival {
-        Some(state) => settings.initial_cluster_state = state,
+        Some(state) => settings.peers.initial_cluster_state = state,
         None => {
             let Declaration(servers) = process.joiner.reception().declaration();
-            settings.seeds = servers.into_iter().flat_map(|server| server.peer_urls).collect();
-            settings.members.retain(|member| member.id == data.id());
-            settings.members[0].addresses.clone_from(&settings.advertised);
-            settings.peer_keys.clear();
+            settings.peers.seeds =
+                servers.into_iter().flat_map(|server| server.peer_urls).collect();
+            settings.peers.members.retain(|member| member.id == data.id());
+            settings.peers.members[0].addresses.clone_from(&settings.advertised);
+            settings.peers.peer_keys.clear();
         }
     }
     let mut opened = match process.open(&data, settings) {

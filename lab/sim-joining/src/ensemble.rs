@@ -8,16 +8,17 @@ use futures_util::future::join;
 use jangada::raw::InitialClusterState;
 use jangada::{Index, StopReason};
 use jangada_ops::joining::{Arrival, Holdings, Source, Verdict};
+use jangada_sim::runtime::executor::{Spawner, first, sleep};
 use jangada_zookeeper::joining::{
     Ensemble, HasEnsemble, POLICY, Roster, ServerId, Servers, Terms, found,
 };
 
+use crate::clock::SimClock;
 use crate::ledger::Command;
-use crate::process::{Outcome, Process, SimMember, SimSite, propose};
-use crate::runtime::executor::{SimClock, Spawner, first, sleep};
-use crate::runtime::member::Ended;
-use crate::runtime::network::machine_at;
-use crate::world::{Data, File, List, Name, World, url_of};
+use crate::member::Ended;
+use crate::process::{Outcome, Process, SimMember, propose};
+use crate::watch::SimSite;
+use crate::world::{Data, File, List, Name, World, machine_at, url_of};
 
 /// How often a member looks at its ensemble.
 const TICK: Duration = Duration::from_millis(100);
@@ -118,14 +119,14 @@ impl ZooKeeper {
         servers.declare_at_start(file, &terms.ensemble);
         let mut settings = process.settings(&data);
         if terms.is_founder {
-            settings.initial_cluster_state = InitialClusterState::Bootstrap;
+            settings.peers.initial_cluster_state = InitialClusterState::Bootstrap;
         }
         let (stored, listed) = (file_of(&terms.ensemble).list, file_of(file).list);
         let own = Name::from(servers.own);
         settings.advertised =
             stored.get(&own).or(listed.get(&own)).map(|at| url_of(*at)).into_iter().collect();
         let others = listed.iter().chain(&stored).filter(|(name, _)| **name != own);
-        settings.seeds = others.map(|(_, machine)| url_of(*machine)).collect();
+        settings.peers.seeds = others.map(|(_, machine)| url_of(*machine)).collect();
         settings.visits.take_if(|_| listed.is_empty());
         let opened = match process.open(&data, settings) {
             Ok(opened) => opened,

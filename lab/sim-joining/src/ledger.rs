@@ -50,9 +50,9 @@ pub(crate) struct State {
 pub(crate) struct Ledger(Arc<Mutex<State>>);
 
 /// The ledger of a running member.
-pub(crate) struct LedgerApplication {
+pub(crate) struct LedgerApplication<M: StateMachine = Ledger> {
     pub(crate) ledger: Ledger,
-    pub(crate) handle: Handle<Ledger>,
+    pub(crate) handle: Handle<M>,
     pub(crate) kind: Kind,
 }
 
@@ -125,8 +125,8 @@ impl HasEnsemble for LedgerApplication {
     }
 }
 
-impl Application for LedgerApplication {
-    type Machine = Ledger;
+impl<M: StateMachine> Application for LedgerApplication<M> {
+    type Machine = M;
 
     fn published(&self) -> Vec<Published> {
         let published = |id, serves: bool| Published {

@@ -5,7 +5,7 @@
 //!
 //! | part | responsible for |
 //! |---|---|
-//! | `runtime` | time, tasks, connections and the threads of a member |
+//! | `clock`, `member` | the time and the threads of a member, on the [simulated runtime](jangada_sim::runtime) |
 //! | `ledger` | the state machine: a list of writes |
 //! | `world` | the machines with their files and volumes, and the faults |
 //! | `process` | what both kinds of server do with a member |
@@ -13,19 +13,23 @@
 //! | `operator` | the operator's steps and mistakes |
 //! | `checks` | what must hold, and the mistakes that excuse a loss |
 //! | `report` | the log and the result of a run |
+//! | [`watch()`] | the part of joining that the servers of the other worlds run |
 
 mod checks;
+mod clock;
 mod declared;
 mod ensemble;
 mod ledger;
+mod member;
 mod operator;
 mod process;
 mod report;
-mod runtime;
+mod watch;
 mod world;
 
 use jangada_sim::{Failure, Held, Plan, Scenario};
 
+pub use crate::watch::watch;
 use crate::world::Kind;
 
 /// The table of a run's [`Counts`](jangada_sim::run::scenario::Counts) that says what the operator

@@ -6,15 +6,15 @@ use std::time::Duration;
 use jangada::raw::Status;
 use jangada_ops::Cluster;
 use jangada_ops::joining::EventKind;
+use jangada_sim::runtime::executor::{
+    Machine, between, now_us, one_in, pick, sleep, sleep_between, timeout,
+};
 use jangada_zookeeper::joining::HasEnsemble;
 
 use crate::checks::Undetectable;
 use crate::ensemble::{file_of, lines_of};
 use crate::ledger::Command;
 use crate::process::{SimMember, propose};
-use crate::runtime::executor::{
-    Machine, between, now_us, one_in, pick, sleep, sleep_between, timeout,
-};
 use crate::world::{Data, File, Kind, List, Name, Purpose, Volume, World, url_of};
 
 /// The machines for production are numbered from 1 to this.
@@ -22,6 +22,9 @@ const MACHINES: Machine = 12;
 
 /// The machine of a copy is that of its original plus this.
 const COPIES: Machine = 20;
+
+/// The highest number of any machine.
+pub(crate) const MACHINE_MAX: Machine = MACHINES + COPIES;
 
 /// The most declared servers.
 const SERVERS_MAX: usize = 5;

@@ -2,40 +2,28 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
-use jangada::raw::{InitialClusterState, MemberAddress, NodeMetrics};
-use jangada_net::visit::{Credentials, Reception as _, Visits};
-use jangada_ops::joining::{
-    Declared, EventKind, Joiner, Journal, Policy, Reception, Site, Verdict,
+use jangada::raw::{InitialClusterState, MemberAddress};
+use jangada_net::TransportLimits;
+use jangada_net::handshake::NEWEST_VERSION;
+use jangada_ops::joining::{EventKind, Joiner, Journal, Policy, Reception, Verdict};
+use jangada_ops::{LeaderCallRouter, LocalMember, Spawn, cluster_tasks};
+use jangada_sim::runtime::PeerSettings;
+use jangada_sim::runtime::executor::{
+    Machine, Scope, Spawner, first, now_us, random, sleep_between,
 };
-use jangada_ops::{
-    LeaderCallRouter, LocalMember, LocalMemberOptions, Spawn, Startup, cluster_tasks,
-};
+use jangada_sim::runtime::network::Listener;
 
+use crate::clock::SimClock;
 use crate::ledger::{Command, Ledger, LedgerApplication};
-use crate::runtime::executor::{
-    Machine, Scope, SimClock, Spawner, first, now_us, random, sleep_between, timeout,
-};
-use crate::runtime::member::{self, Ended, Running, Settings};
-use crate::runtime::network::{Listener, Network, Service};
-use crate::world::{Data, Purpose, World};
-
-/// How long each step of a visit may take.
-const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::member::{self, Ended, Running, Settings};
+use crate::watch::{SimSite, host, visits_of};
+use crate::world::{Data, Purpose, World, url_of};
 
 /// The pause between two writes of a server's client.
 const WRITE_US: (u64, u64) = (1_000, 600_000);
 
 pub(crate) type SimMember = LocalMember<LedgerApplication, SimClock>;
-
-/// Carries visits over the simulated network.
-#[derive(Clone)]
-pub(crate) struct SimSite {
-    network: Rc<Network>,
-    machine: Machine,
-}
 
 /// A server's process.
 pub(crate) struct Process {
@@ -62,40 +50,21 @@ pub(crate) enum Outcome {
     HasGivenUp,
 }
 
-impl Site for SimSite {
-    async fn carry(&self, server: &Declared, request: Vec<u8>) -> Result<Vec<u8>, String> {
-        let connect = self.network.connect(self.machine, &server.peer_urls[0], Service::Visit);
-        let socket = timeout(STEP_TIMEOUT, connect).await.ok_or("it is silent")?;
-        let socket = socket.ok_or("it refuses the connection")?;
-        socket.send(request.into());
-        let response = timeout(STEP_TIMEOUT, socket.receive()).await.ok_or("it is silent")?;
-        Ok(response.ok_or("it closes the connection")?.into())
-    }
-}
-
 impl Process {
     pub(crate) fn new(world: &Rc<World>, spawner: Spawner, policy: Policy) -> Process {
         let machine = spawner.machine;
         let name = world.kind.name(world.at(machine, |server| server.name));
         let reception = Arc::new(Reception::new(name, policy, Journal::default(), SimClock));
         world.at(machine, |server| server.reception = Some(Arc::clone(&reception)));
-        let site = SimSite { network: Rc::clone(&world.network), machine };
+        let site = SimSite { network: Rc::clone(&world.network), spawner };
         let joiner = Joiner::new(reception, site, SimClock);
         Process { world: Rc::clone(world), machine, joiner, spawner }
     }
 
     /// Answers visits until the result is dropped.
     pub(crate) fn receive_visits(&self) -> Rc<Listener> {
-        let (reception, spawner) = (Arc::clone(self.joiner.reception()), self.spawner);
-        self.world.network.listen((self.machine, Service::Visit), move |socket| {
-            let reception = Arc::clone(&reception);
-            spawner.spawn(async move {
-                let request = socket.receive().await;
-                if let Some(response) = request.and_then(|request| reception.receive(&request)) {
-                    socket.send(Bytes::from(response));
-                }
-            });
-        })
+        let site = SimSite { network: Rc::clone(&self.world.network), spawner: self.spawner };
+        site.receive_visits(&url_of(self.machine), self.joiner.reception())
     }
 
     pub(crate) fn data(&self) -> Option<Data> {
@@ -129,20 +98,24 @@ impl Process {
     /// The settings of a member that joins the members in its admission.
     pub(crate) fn settings(&self, data: &Data) -> Settings {
         let members = data.members.members.iter();
-        let reception = self.joiner.reception().clone();
         Settings {
             cluster: data.members.cluster,
             id: data.id(),
-            members: members
-                .map(|member| MemberAddress { id: member.id, addresses: member.addresses.clone() })
-                .collect(),
-            initial_cluster_state: InitialClusterState::Join,
             advertised: Vec::new(),
-            seeds: Vec::new(),
-            key: Arc::clone(&data.key),
-            peer_keys: data.members.keys.clone(),
+            peers: PeerSettings {
+                listens_at: Some(url_of(self.machine)),
+                members: members
+                    .map(|it| MemberAddress { id: it.id, addresses: it.addresses.clone() })
+                    .collect(),
+                initial_cluster_state: InitialClusterState::Join,
+                seeds: Vec::new(),
+                key: Arc::clone(&data.key),
+                peer_keys: data.members.keys.clone(),
+                wire: NEWEST_VERSION,
+                limits: TransportLimits::default(),
+            },
             options: self.world.options,
-            visits: Some(Visits { credentials: Credentials::new(None, b""), reception }),
+            visits: Some(visits_of(&self.joiner)),
         }
     }
 
@@ -153,20 +126,8 @@ impl Process {
         let rolled_back = move |witness| world.checks.rolled_back(&world, machine, witness);
         let (running, handle) = member::open(settings, place, ledger.clone(), rolled_back)?;
         tracing::info!(member = %data.id(), cluster = format!("{cluster_id:x}"), "opened the log");
-        self.joiner.reception().host(cluster_id, handle.clone());
-        let options = LocalMemberOptions {
-            handle: handle.clone(),
-            node_metrics: Arc::new(NodeMetrics::default()),
-            metrics: Arc::default(),
-            startup: Startup::CaughtUp,
-            cluster_id,
-            member_id: data.id().0,
-            election_timeout: Duration::from_micros(self.world.options.election_timeout_us),
-            request_timeout: Duration::from_micros(self.world.options.leader_wait_us),
-            retry_bytes_max: 0,
-        };
         let application = LedgerApplication { ledger, handle, kind: self.world.kind };
-        let member = LocalMember::new(options, application, SimClock);
+        let member = host(&self.joiner, cluster_id, application, self.world.options);
         self.world.at(machine, |server| server.member = Some((member.clone(), now_us())));
         let (router, scope) = (LeaderCallRouter::default(), Scope::on(machine));
         Ok(Opened { member, router, running, scope })

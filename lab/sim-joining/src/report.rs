@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use jangada::NodeId;
 use jangada_sim::panics::{caught, take_last};
+use jangada_sim::runtime::executor::{self, Executor, Machine, Scope};
 use jangada_sim::world::fault_injector::FaultInjector;
 use jangada_sim::world::timeline::{Timeline, Who};
 use jangada_sim::{Failure, Held, Plan, Report};
@@ -16,7 +17,6 @@ use tracing::{Level, Metadata, Subscriber, span};
 
 use crate::HAPPENED;
 use crate::operator::Operator;
-use crate::runtime::executor::{self, Machine, Scope};
 use crate::world::{Kind, Server, World};
 
 /// How many times longer than planned the operator works. Each step takes several seconds.
@@ -30,7 +30,10 @@ pub(crate) fn run(plan: &Plan, kind: Kind) -> Result<Held, Box<Failure>> {
     take_last();
     let choices = plan.seed.choices();
     let injector = FaultInjector::new(plan.rates(), plan.suppressed.clone(), &choices);
-    executor::begin(choices, injector);
+    Executor::new(choices, injector).enter(0, || simulate(plan, kind))
+}
+
+fn simulate(plan: &Plan, kind: Kind) -> Result<Held, Box<Failure>> {
     let log = Arc::new(Log::default());
     let guard = (plan.lines_max > 0).then(|| tracing::subscriber::set_default(Arc::clone(&log)));
     let (world, scope, is_done) = (World::new(plan, kind), Scope::on(0), Rc::new(Cell::new(false)));
@@ -43,7 +46,7 @@ pub(crate) fn run(plan: &Plan, kind: Kind) -> Result<Held, Box<Failure>> {
         done.set(true);
     });
     let is_over = || is_done.get() || world.checks.violation.borrow().is_some();
-    let outcome = caught(|| executor::run_until(is_over));
+    let outcome = caught(|| executor::run_until(u64::MAX, is_over));
     drop(guard);
     let result = match (world.checks.violation.take(), outcome) {
         (None, Ok(())) => Ok(held(&world)),

@@ -12,15 +12,16 @@ use jangada::raw::Options;
 use jangada_net::MemberList;
 use jangada_net::handshake::PeerKey;
 use jangada_ops::joining::Reception;
+use jangada_sim::runtime::executor::{
+    self, Machine, Scope, between, inject, now_us, one_in, pick, sleep,
+};
+use jangada_sim::runtime::network::{Network, Timing};
 use jangada_sim::{Fault, Plan, SimDisk};
 use jangada_zookeeper::joining::Terms;
 
 use crate::checks::Checks;
+use crate::operator::MACHINE_MAX;
 use crate::process::SimMember;
-use crate::runtime::executor::{
-    self, Machine, Scope, between, inject, now_us, one_in, pick, sleep,
-};
-use crate::runtime::network::Network;
 use crate::{declared, ensemble};
 
 /// The interval at which servers are started and checked.
@@ -140,6 +141,11 @@ pub(crate) fn url_of(machine: Machine) -> String {
     format!("http://m{machine}:2888")
 }
 
+/// The machine of a URL such as `http://m3:2888`.
+pub(crate) fn machine_at(url: &str) -> Option<Machine> {
+    url.strip_prefix("http://m")?.split(':').next()?.parse().ok()
+}
+
 impl Data {
     pub(crate) fn new(members: MemberList, terms: Option<Terms>) -> Data {
         let (disk, key) = (SimDisk::new(), Arc::new(PeerKey::generate()));
@@ -171,7 +177,7 @@ impl World {
             has_reconfig: kind == Kind::Ensemble && one_in(2),
             are_files_writable: !one_in(3),
             never_starts_empty: Cell::new(false),
-            network: Rc::default(),
+            network: Network::new(Timing::PATIENT),
             checks: Checks::default(),
             servers: RefCell::default(),
             heals_us: Cell::new(0),
@@ -195,12 +201,8 @@ impl World {
 
     /// Whether both machines work, and reach each other.
     pub(crate) fn can_communicate(&self, one: Machine, other: Machine) -> bool {
-        let works = |machine| {
-            executor::with(|run| {
-                run.paused_until_us.get(&machine).is_none_or(|at| *at < run.now_us)
-            })
-        };
-        self.network.reaches(one, other) && works(one) && works(other)
+        let works = |machine| !executor::with(|run| run.is_paused(machine));
+        self.network.reaches(NodeId(one), NodeId(other)) && works(one) && works(other)
     }
 
     /// Ends the process on a machine, if there is one. The supervisor starts it again after
@@ -212,7 +214,7 @@ impl World {
             server.down_until_us = now_us() + down_us;
             server.process.take()
         });
-        executor::with(|run| run.paused_until_us.remove(&machine));
+        executor::with(|run| run.pause(machine, 0));
         drop(process);
     }
 
@@ -230,13 +232,14 @@ impl World {
                 self.inject_faults();
             }
             self.checks.observe(&self);
-            if now_us() >= self.heals_us.get() && !self.network.apart.take().is_empty() {
+            if now_us() >= self.heals_us.get() && self.network.is_cut() {
+                self.network.heal();
                 tracing::info!("the network heals");
             }
             let is_due =
                 |server: &Server| server.process.is_none() && now_us() >= server.down_until_us;
             for machine in self.each(|machine, server| is_due(server).then_some(machine)) {
-                self.network.off.borrow_mut().remove(&machine);
+                self.network.set_power(NodeId(machine), true);
                 if self.at(machine, |server| server.is_enabled) {
                     self.start(machine);
                 }
@@ -272,19 +275,25 @@ impl World {
             if let Some(data) = self.at(machine, |server| server.volume.data.clone()) {
                 executor::with(|run| data.disk.lose_power(&mut run.choices, &mut |_, _| false));
             }
-            self.network.off.borrow_mut().insert(machine);
+            self.network.set_power(NodeId(machine), false);
             self.kill(machine, lasts_us);
         } else if inject(Fault::ClusterKilled) {
             tracing::info!("all processes are killed");
             running.iter().for_each(|machine| self.kill(*machine, between((0, lasts_us))));
         } else if inject(Fault::Paused) {
             tracing::info!("m{machine} pauses for {lasts_us} us");
-            executor::with(|run| run.paused_until_us.insert(machine, run.now_us + lasts_us));
+            executor::with(|run| run.pause(machine, run.now_us + lasts_us));
         } else if inject(Fault::Partition) {
-            let apart =
+            let apart: Vec<Machine> =
                 running.into_iter().filter(|other| *other == machine || one_in(3)).collect();
             tracing::info!("the machines {apart:?} are cut off");
-            self.network.apart.replace(apart);
+            self.network.heal();
+            for other in (1..=MACHINE_MAX).filter(|other| !apart.contains(other)).map(NodeId) {
+                for one in apart.iter().copied().map(NodeId) {
+                    self.network.cut(one, other);
+                    self.network.cut(other, one);
+                }
+            }
             self.heals_us.set(now_us() + lasts_us);
         }
     }

@@ -237,6 +237,7 @@ impl World {
         if self.inject(Fault::Paused) {
             let until_us = self.draw_end_us(STANDSTILL_US).max(self.servers[host].paused_until_us);
             self.servers[host].paused_until_us = until_us;
+            self.transports.pause(self.now_us(), host, until_us);
             self.journal.note(host, format_args!("is paused until {until_us} us"));
         }
         if self.draw(Fault::MachineSlow, RARE_TIMES) {

@@ -12,19 +12,19 @@ use jangada::host::{Factory, GroupsStart, Host, Mailbox, SharedHost, StartedHost
 use jangada::raw::{self, Versions};
 use jangada::replica::Replica;
 use jangada::{GroupId, Groups, Handle, IntoReplica, NodeId};
-use jangada_net::handshake::KnownPeer;
+use jangada_net::handshake::PeerKey;
 use jangada_raft::Configuration;
 use jangada_sharded::agent::Agent;
 use jangada_sharded::directory::Directory;
 use jangada_sim::panics;
-use jangada_sim::runtime::{self, Found, LogThread, Recovery, Settings};
+use jangada_sim::runtime::{self, EndpointStart, Found, LogThread, Recovery, Settings};
 use jangada_sim::world::clocks::Clocks;
-use jangada_sim::world::net::Ending;
 use jangada_sim::{Choices, SimDisk};
 use jangada_wal::Identity;
 
 use crate::executor::Wakeup;
 use crate::machine::{ObservedRange, Ranges};
+use crate::network::address_of;
 use crate::threads::EventThread;
 use crate::world::{Event, ProcessEvent, World};
 
@@ -56,6 +56,7 @@ pub(crate) struct Server {
     /// The directory of the hosted members' saved states. It is a disk of its own, so that a sync
     /// of the log's directory cannot hide a sync that is missing here.
     pub(crate) groups_disk: SimDisk,
+    pub(crate) key: Arc<PeerKey>,
     pub(crate) clocks: Clocks,
     /// Counts the ended processes, so that events for an earlier one are dropped.
     pub(crate) boot: u64,
@@ -93,11 +94,8 @@ pub(crate) struct Process {
     pub(crate) state_jobs: VecDeque<StateJob>,
     /// The jobs of [`Server::held_group`].
     pub(crate) held_jobs: Vec<Job>,
-    pub(crate) boot_id: u64,
     /// The count in its handshakes; 0 if the disk was too full to count the start.
     pub(crate) boot_count: u32,
-    /// What the handshakes of its peers have shown.
-    pub(crate) peers: BTreeMap<NodeId, KnownPeer>,
     /// Whether its disk has been full, which may make a hosted member fail.
     pub(crate) was_full: bool,
 }
@@ -108,6 +106,7 @@ impl Server {
             id,
             log_disk: SimDisk::new(),
             groups_disk: SimDisk::new(),
+            key: Arc::new(PeerKey::generate()),
             clocks: Clocks::default(),
             boot: 0,
             process: None,
@@ -167,8 +166,8 @@ impl World {
         }
         let flipped = self.flip_bit(host);
         let error = match self.open(host) {
-            Ok(process) if !self.servers[host].has_dead_disk() => {
-                return self.run_on(host, process);
+            Ok((process, endpoint)) if !self.servers[host].has_dead_disk() => {
+                return self.run_on(host, process, endpoint);
             }
             Ok(_) => "its disk has crashed".to_owned(),
             Err(error) => error.to_string(),
@@ -197,9 +196,9 @@ impl World {
     /// Ends a host's process, if it runs, and schedules the next start.
     pub(crate) fn end(&mut self, host: NodeId, death: Death) {
         let Some(process) = self.servers[host].process.take() else { return };
-        let (what, ending) = match death {
-            Death::Killed => ("is killed", Ending::Refused),
-            Death::PowerLost => ("loses power", Ending::Silent),
+        let what = match death {
+            Death::Killed => "is killed",
+            Death::PowerLost => "loses power",
         };
         self.journal.note(host, format_args!("{what}"));
         self.journal.count("crashes");
@@ -209,7 +208,7 @@ impl World {
         drop(process);
         // A dead disk explains any panic that the host has caught.
         panics::take_last();
-        self.with_network(|network, context| network.ended(context, host, ending));
+        self.transports.end(self.now_us(), host, death == Death::Killed);
         let down_us = *self.chaos.pick(&DOWN_US);
         self.schedule(down_us, Event::Start(host));
     }
@@ -250,17 +249,19 @@ impl World {
     }
 
     /// Connects a process that has opened its disks, and schedules its first work.
-    fn run_on(&mut self, host: NodeId, process: Process) {
+    fn run_on(&mut self, host: NodeId, process: Process, endpoint: EndpointStart) {
         self.journal.note(host, format_args!("starts"));
+        let peers = process.threads[0].host.borrow().root_peers().expect("it has just started");
         self.servers[host].process = Some(process);
-        self.with_network(|network, context| network.started(context, host));
+        self.transports.start(self.now_us(), host, endpoint);
+        self.update_peers(host, &peers);
         (0..self.setup.event_threads).for_each(|thread| self.schedule_step(host, thread));
         self.begin_preallocation(host);
         self.schedule_on(host, TICK_US, ProcessEvent::Tick);
     }
 
     /// Opens the log, counts the start, and creates the root member and the host.
-    fn open(&mut self, host: NodeId) -> Result<Process, Box<dyn Error>> {
+    fn open(&mut self, host: NodeId) -> Result<(Process, EndpointStart), Box<dyn Error>> {
         let boot_id = (host.0 << 32) + self.servers[host].boot + 1;
         let choices = &mut self.setup.choices.apart(boot_id);
         let now_us = self.now_us();
@@ -280,7 +281,8 @@ impl World {
         let shared = shared.expect("the host has groups");
         let (root, groups) = (Handle::from(root), Groups::from(raw::Groups::new(shared.clone())));
         let hosts = std::iter::once(first).chain(others).enumerate();
-        Ok(Process {
+        let endpoint = EndpointStart::new(&recovery, &settings, self.peer_settings(host));
+        let process = Process {
             threads: hosts.map(|(thread, part)| self.event_thread(host, thread, part)).collect(),
             mailbox,
             shared,
@@ -293,16 +295,15 @@ impl World {
             root,
             groups,
             boot_count: recovery.boot_count(),
-            peers: known_peers(&recovery.metadata),
             log: recovery.log,
             is_logging: false,
             idle_turns: 0,
             metadata: None,
             state_jobs: VecDeque::new(),
             held_jobs: Vec::new(),
-            boot_id,
             was_full: self.servers[host].is_full(),
-        })
+        };
+        Ok((process, endpoint))
     }
 
     fn settings(&self, host: NodeId, boot_id: u64, choices: &mut Choices) -> Settings {
@@ -312,10 +313,11 @@ impl World {
             identity: Identity { cluster: CLUSTER, member: host.0, incarnation, group },
             // The members of the root group never change here.
             first: Configuration {
+                addresses: self.servers.iter().map(|it| (it.id, vec![address_of(it.id)])).collect(),
                 learners: (setup.root_voters + 1..=setup.hosts).map(NodeId).collect(),
                 ..Configuration::of_voters((1..=setup.root_voters).map(NodeId))
             },
-            addresses: Vec::new(),
+            addresses: vec![address_of(host)],
             forces_new_cluster: false,
             log: jangada_wal::Options {
                 segment_bytes_min: setup.segment_bytes,
@@ -365,15 +367,4 @@ impl World {
             steps: 0,
         }
     }
-}
-
-/// The starts of peers that earlier processes have met, as the transport remembers them.
-fn known_peers(metadata: &MemberMetadata) -> BTreeMap<NodeId, KnownPeer> {
-    let mut peers = BTreeMap::new();
-    for (peer, boot) in &metadata.peer_boots {
-        let mut known = KnownPeer::expected(metadata.peer_incarnations.of(*peer));
-        known.remember(*boot);
-        peers.insert(*peer, known);
-    }
-    peers
 }

@@ -77,6 +77,9 @@ impl World {
         let mut part = part.borrow_mut();
         if part.poll(&waker) == Readiness::Ready || part.next_step_us() <= now.monotonic_us {
             part.step(now, &mut SimIo { world: self, host });
+            let knows_members = || part.root_status().is_some_and(|it| it.knows_members());
+            // A server only warns if it cannot save these.
+            let _ = self.transports.at(self.queue.now_us(), host, |it| it.save(knows_members));
         }
         let (readiness, next_us) = (part.poll(&waker), part.next_step_us());
         if readiness == Readiness::Stopping || part.stop_reason().is_some() {
@@ -164,11 +167,15 @@ impl HostIo for SimIo<'_> {
         self.world.begin_state_job(self.host, job);
     }
 
-    /// Every host connects to all others, and none joins or leaves.
-    fn peers(&mut self, _peers: Peers) {}
+    fn peers(&mut self, peers: Peers) {
+        self.world.update_peers(self.host, &peers);
+    }
 
     fn raise_boot_count(&mut self, boots: u32) {
-        self.world.raise_boot_count(self.host, boots);
+        let process = self.world.servers[self.host].running();
+        process.boot_count = process.boot_count.max(boots);
+        let now_us = self.world.now_us();
+        self.world.transports.at(now_us, self.host, |endpoint| endpoint.raise_boot_count(boots));
     }
 
     fn incarnation_mismatch(&mut self, peer: NodeId, expected: u64, actual: u64) {

@@ -1,18 +1,20 @@
 //! The simulated hosts, and the events that happen to them.
 //!
-//! 1. Only events of the queue change the world, so the queue's order determines the run.
+//! 1. Only the events of the queue and the transports' tasks change the world, in the order of their
+//!    times.
 //! 2. The first violation ends the run. The [`Checker`] keeps it, so no other part passes it on.
 //! 3. Delays, the network, faults and the load each have a random sequence of their own. When the
 //!    shrinker leaves out a fault, the rest of the run thus changes as little as possible.
 
 use std::ops::{Index, IndexMut};
+use std::rc::Rc;
 use std::sync::mpsc::{self, Receiver, Sender};
 
-use bytes::Bytes;
 use jangada::driver::{Job, SnapshotWork};
 use jangada::{GroupId, NodeId};
+use jangada_sim::runtime::Transports;
+use jangada_sim::runtime::network::{Network, Timing};
 use jangada_sim::world::fault_injector::FaultInjector;
-use jangada_sim::world::net::{NetworkEvent, SimNetwork};
 use jangada_sim::world::queue::Queue;
 use jangada_sim::{Bounds, Choices, FaultCounts};
 
@@ -41,7 +43,6 @@ const PATIENCE_US: u64 = 30_000_000;
 pub(crate) struct Stopped;
 
 pub(crate) enum Event {
-    Network(NetworkEvent<Bytes>),
     /// It waits while the process is paused, and is dropped if the process has ended.
     Process {
         host: NodeId,
@@ -133,7 +134,8 @@ pub(crate) struct World {
     /// The faults that have taken effect.
     pub(crate) faults: FaultCounts,
     pub(crate) queue: Queue<Event>,
-    pub(crate) network: SimNetwork<Bytes>,
+    pub(crate) network: Rc<Network>,
+    pub(crate) transports: Transports,
     pub(crate) servers: Servers,
     pub(crate) executor: Executor,
     pub(crate) clients: Clients,
@@ -157,6 +159,8 @@ impl World {
         let hosts: Vec<NodeId> = (1..=setup.hosts).map(NodeId).collect();
         let (observer, applied) = mpsc::channel();
         let choices = &setup.choices;
+        let timing = if setup.has_jitter { Timing::BRISK } else { Timing::BRISK.without_jitter() };
+        let network = Network::new(timing);
         let mut world = World {
             timing: choices.apart(TIMING_LABEL),
             network_choices: choices.apart(NETWORK_LABEL),
@@ -165,7 +169,8 @@ impl World {
             injector: FaultInjector::new(setup.rates.clone(), setup.suppressed.clone(), choices),
             faults: FaultCounts::default(),
             queue: Queue::new(),
-            network: SimNetwork::new(&hosts),
+            transports: Transports::new(&network, choices),
+            network,
             servers: Servers(hosts.iter().copied().map(Server::new).collect()),
             executor: Executor::new(),
             clients: Clients::new(),
@@ -179,9 +184,6 @@ impl World {
             applied,
             setup,
         };
-        if !world.setup.has_jitter {
-            world.network.remove_jitter();
-        }
         for host in hosts {
             world.schedule(FIRST_START_US, Event::Start(host));
         }
@@ -248,11 +250,13 @@ impl World {
     fn advance(&mut self, end_us: u64) -> Result<bool, Stopped> {
         // A script may have woken something since the last event.
         self.run_wakeups();
-        let event = self.queue.pop_until(end_us);
+        let transports_us = self.transports.next_us().filter(|due_us| *due_us <= end_us);
+        let event = self.queue.pop_until(transports_us.unwrap_or(end_us));
         self.journal.now_us = self.now_us();
-        let is_due = event.is_some();
-        if let Some(event) = event {
-            self.carry_out(event);
+        let is_due = event.is_some() || transports_us.is_some();
+        match event {
+            Some(event) => self.carry_out(event),
+            None => self.run_transports(),
         }
         while let Ok(applied) = self.applied.try_recv() {
             self.checker.applied(applied, &mut self.journal);
@@ -263,7 +267,6 @@ impl World {
 
     fn carry_out(&mut self, event: Event) {
         match event {
-            Event::Network(event) => self.network_event(event),
             Event::Process { host, boot, event } => self.process_event(host, boot, event),
             Event::Start(host) => self.start(host),
             Event::Period => self.run_period(),

@@ -2,7 +2,8 @@
 //!
 //! The tree, the sessions, the pipelines, the watches and the countdown are the shipped code. This
 //! crate takes the place of the sockets and the tasks (`driver.rs`), and has clients that check
-//! what ZooKeeper promises them (`client.rs`). Founding and joining are not simulated.
+//! what ZooKeeper promises them (`client.rs`). Its members also visit each other, as they do
+//! in the world `ensemble`, which has the founding and the admissions.
 
 mod client;
 mod driver;
@@ -11,7 +12,8 @@ use std::io;
 
 use jangada::NodeId;
 use jangada_sim::run::scenario::{Held, Scenario};
-use jangada_sim::{Application, Clients, DiskHandle, Failure, Plan, WorldOptions};
+use jangada_sim::world::joining::Joining;
+use jangada_sim::{Application, Choices, Clients, DiskHandle, Failure, Plan, WorldOptions};
 use jangada_zookeeper::Machine;
 use jangada_zookeeper::service::{Mode, Settings, Shared};
 
@@ -72,6 +74,10 @@ impl Application for Tree {
         let service = Shared::new(settings, jangada_sim::choices::mix(seed));
         service.with(|service| service.set_mode(Mode::Serving));
         Ok((Machine::new(service), ()))
+    }
+
+    fn joining(&self, _: &mut Choices) -> Option<Joining<Machine>> {
+        Some(jangada_sim_joining::watch)
     }
 
     fn work(&self, (): &mut (), _: u64) -> io::Result<Option<u64>> {

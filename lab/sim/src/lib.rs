@@ -7,7 +7,7 @@
 //! - The log opens its files through [`jangada_wal::Disk`] ([`disk`]). A persistent state machine
 //!   uses the same disk, and both suffer the same disk faults.
 //! - The [`world`] steps members as a runtime steps them. Members exchange messages over the
-//!   simulated network ([`net`](world::net)).
+//!   simulated network ([`network`](runtime::network)), after the production handshakes.
 //! - Faults have names and counters ([`faults`]). The conditions that must hold are [`invariants`].
 //!
 //! A [`Plan`] describes one run: seed, members, duration and faults. A [`Scenario`] runs plans:

@@ -24,8 +24,10 @@ use jangada::raw::{
 use jangada_entry::{Entry, EntryBuilder, EntryType, Header};
 use jangada_raft::{Index, NodeId};
 
+use crate::choices::Choices;
 use crate::disk::DiskHandle;
 use crate::invariants::AppliedCommand;
+use crate::world::joining::Joining;
 
 /// A state machine for a simulated world.
 pub trait Application {
@@ -66,6 +68,11 @@ pub trait Application {
     /// # Errors
     /// If the disk fails. The process then exits.
     fn work(&self, worker: &mut Self::Worker, now_us: u64) -> io::Result<Option<u64>>;
+
+    /// The server's part in joining, if it is to have one in this run.
+    fn joining(&self, _: &mut Choices) -> Option<Joining<Self::StateMachine>> {
+        None
+    }
 
     /// The buffers of the state machine and their limits. The world checks them periodically.
     fn bounds(&self, _: &Self::StateMachine) -> Vec<Bound> {

@@ -20,7 +20,7 @@ use jangada::driver::{
 use jangada::host::{Host, HostEvent, HostIo, Mailbox, Readiness, StartedHost};
 use jangada::raw::{Handle, Placement, Quarantine, Read, StateMachine, StepResult};
 use jangada::{ReadError, ReadLevel};
-use jangada_net::{PeerMessage, Route, SendError};
+use jangada_net::{ConnectionClass, PeerMessage, Route, SendError};
 use jangada_raft::{Configuration, Index, LogId, NodeId, RoleKind};
 
 use super::{ExitReason, LogThread};
@@ -52,6 +52,8 @@ pub(crate) struct Process<M: StateMachine> {
 }
 
 type Query<M> = Pin<Box<Read<M, ()>>>;
+
+type CheckOpen<'a> = &'a dyn Fn(NodeId, ConnectionClass) -> Result<(), SendError>;
 
 /// A piece of work for the thread for snapshots.
 #[derive(Debug)]
@@ -96,6 +98,10 @@ impl<M: StateMachine> Process<M> {
 
     pub(crate) fn member(&self) -> &Member<M> {
         self.host.member(GroupId::ROOT).expect(HOST_IS_OPEN)
+    }
+
+    pub(crate) fn handle(&self) -> &Handle<M> {
+        &self.handle
     }
 
     /// A change of the member takes effect when the next event arrives.
@@ -150,16 +156,19 @@ impl<M: StateMachine> Process<M> {
         batches.first().map(|(_, batch)| batch)
     }
 
-    /// Steps the host, and calls `trace` with each effect of the member. Returns the outputs up to
-    /// the end of the step, or up to its panic.
+    /// Steps the host, and calls `trace` with each effect of the member. `check_open` tells the host
+    /// which of its messages have no connection. Returns the outputs up to the end of the step, or
+    /// up to its panic.
     pub(crate) fn step(
         &mut self,
         now: Now,
+        check_open: CheckOpen<'_>,
         trace: &mut dyn FnMut(&Effect<M::Reply>),
     ) -> (Vec<Output<M::Reply>>, Option<Panic>) {
         self.mailbox.push_all(self.inbox.drain(..));
         self.host.poll(Waker::noop());
-        let mut io = Collector::<M> { outputs: Vec::new(), trace, machine: PhantomData };
+        let mut io =
+            Collector::<M> { outputs: Vec::new(), check_open, trace, machine: PhantomData };
         let panic = caught(|| self.host.step(now, &mut io)).err();
         (io.outputs, panic)
     }
@@ -211,6 +220,7 @@ impl<M: StateMachine> Process<M> {
 /// Collects the outputs of one step.
 struct Collector<'a, M: StateMachine> {
     outputs: Vec<Output<M::Reply>>,
+    check_open: CheckOpen<'a>,
     trace: &'a mut dyn FnMut(&Effect<M::Reply>),
     machine: PhantomData<M>,
 }
@@ -220,7 +230,7 @@ const ONLY_THE_ROOT: &str = "the host has only the root member";
 impl<M: StateMachine> HostIo for Collector<'_, M> {
     fn send(&mut self, to: NodeId, _: Route, message: &PeerMessage) -> Result<(), SendError> {
         self.outputs.push(Output::Send(to, message.clone()));
-        Ok(())
+        (self.check_open)(to, message.class())
     }
 
     fn flush(&mut self) {}

@@ -13,13 +13,13 @@ use jangada_wal::{Batch, LastApplied, OpenError};
 
 use super::Sandbox;
 use super::machine::Store;
+use super::network::Ending;
 use crate::disk::corruption::zero_batches;
 use crate::runtime::process::Output;
 use crate::runtime::{ExitReason, open_record};
 use crate::specification::Fact;
 use crate::specification::names::Splice;
 use crate::world::Death;
-use crate::world::net::Ending;
 use crate::world::node::{MemberOrigin, SimNode};
 use crate::world::observer::Observation;
 
@@ -252,7 +252,7 @@ impl Sandbox {
         // The host does not know of the timers that the sandbox has changed. This event only makes
         // it step the member.
         running.process.push(Event::Prefetched);
-        let (outputs, panic) = running.process.step(now, &mut |_| {});
+        let (outputs, panic) = running.process.step(now, &|_, _| Ok(()), &mut |_| {});
         // A panic of the consensus module is reported with its input.
         let has_module_panicked = !self.check_new_steps(id);
         if let Some(panic) = panic {

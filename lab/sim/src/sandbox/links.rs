@@ -5,14 +5,11 @@ use jangada_net::{ConnectionClass, PeerMessage};
 use jangada_raft::NodeId;
 
 use super::Sandbox;
-use crate::faults::FaultCounts;
-use crate::world::net::{NetworkContext, NetworkEvent, Notice, Packet, Repeat, SimNetwork, Timing};
+use super::network::{NetworkContext, NetworkEvent, Notice, Packet, SimNetwork, Timing};
 use crate::world::observer::{Observation, Payload};
 
-type Network = SimNetwork<PeerMessage>;
-
 /// A slow network, on which a reader can follow single messages.
-const TIMING: Timing = Timing {
+pub(super) const TIMING: Timing = Timing {
     delay_us: (10_000, 14_000),
     // Two messages can be told apart on a screen.
     gap_us: 1_000,
@@ -27,7 +24,7 @@ const TIMING: Timing = Timing {
 #[derive(Debug)]
 pub(super) struct Flight {
     due_us: u64,
-    packet: Packet<PeerMessage>,
+    packet: Packet,
 }
 
 impl Flight {
@@ -48,14 +45,9 @@ impl Sandbox {
     /// Afterwards, reports the messages that a broken connection has lost (sandbox rule 1).
     pub(super) fn with_network<T>(
         &mut self,
-        act: impl FnOnce(&mut Network, &mut NetworkContext<'_>) -> T,
+        act: impl FnOnce(&mut SimNetwork, &mut NetworkContext<'_>) -> T,
     ) -> T {
-        let mut context = NetworkContext {
-            now_us: self.now_us(),
-            choices: &mut self.choices,
-            injector: &mut self.injector,
-            counts: &mut FaultCounts::default(),
-        };
+        let mut context = NetworkContext { now_us: self.now_us(), choices: &mut self.choices };
         let result = act(&mut self.network, &mut context);
         for (at_us, event) in self.network.later.drain(..) {
             match event {
@@ -74,7 +66,7 @@ impl Sandbox {
     pub(super) fn send(&mut self, from: NodeId, to: NodeId, message: PeerMessage) {
         let (way, payload) = ((from, to, message.class()), Payload::from(&message));
         let due_us = self.with_network(|network, context| {
-            network.send(context, way, message, Repeat::Forbidden);
+            network.send(context, way, message);
             let sent =
                 network.later.last().filter(|(_, event)| matches!(event, NetworkEvent::Arrive(_)));
             sent.map(|(due_us, _)| *due_us)
@@ -103,7 +95,7 @@ impl Sandbox {
         }
     }
 
-    fn land(&mut self, at: usize, is_lost: bool) -> Packet<PeerMessage> {
+    fn land(&mut self, at: usize, is_lost: bool) -> Packet {
         let (from, to) = self.flights[at].link();
         let position =
             self.flights[..at].iter().filter(|flight| flight.link() == (from, to)).count();
@@ -144,12 +136,12 @@ impl Sandbox {
 
     /// Changes the network for the better. The members reconnect without waiting for a backoff, so
     /// that a reader sees the effect of an action soon.
-    pub(super) fn repair(&mut self, change: impl FnOnce(&mut Network)) {
+    pub(super) fn repair(&mut self, change: impl FnOnce(&mut SimNetwork)) {
         change(&mut self.network);
-        self.with_network(Network::redial);
+        self.with_network(SimNetwork::redial);
     }
 
-    pub(super) fn dial(&mut self, dial: NetworkEvent<PeerMessage>) {
+    pub(super) fn dial(&mut self, dial: NetworkEvent) {
         let NetworkEvent::Reconnect { from, to, class, epoch } = dial else { return };
         let way = (from, to, class);
         if !self.network.is_due(way, epoch) {

@@ -1,15 +1,14 @@
 //! Production members, with a person or a script in place of the random faults.
 //!
 //! As in the [`World`](crate::World), each member is a process of the
-//! [simulated runtime](crate::runtime), with its connections on the
-//! [simulated network](crate::world::net). The timing is that of the paper (§9.3), so that messages
-//! and timeouts are visible at one speed.
+//! [simulated runtime](crate::runtime). The timing is that of the paper (§9.3), so that messages and
+//! timeouts are visible at one speed.
 //!
 //! | part | responsible for |
 //! |---|---|
 //! | `action` | what a script can do |
 //! | `hosts` | starting, stepping and ending processes, and their disks |
-//! | `links` | connections, and the messages in flight |
+//! | `network`, `links` | connections, and the messages in flight |
 //! | `checks` | the [specification](crate::specification) and the invariants |
 //! | `machine` | the state machine |
 //!
@@ -26,28 +25,27 @@ mod checks;
 mod hosts;
 mod links;
 mod machine;
+mod network;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use jangada::driver::{Event, ReadBatch, RequestId};
 use jangada::raw::Options;
 use jangada_entry::{EntryBuilder, EntryType, HEADER_BYTES, ProposalId};
-use jangada_net::{ConfigurationTag, PeerMessage};
+use jangada_net::ConfigurationTag;
 use jangada_raft::{Configuration, MemberChange, NodeId, Raft, RoleKind, Timer};
 
 use crate::choices::Choices;
-use crate::faults::FaultRates;
 use crate::specification::Specification;
 use crate::world::Death;
 use crate::world::addresses::first_address;
-use crate::world::fault_injector::{FaultInjector, Suppressed};
-use crate::world::net::{NetworkEvent, SimNetwork};
 use crate::world::node::MemberOrigin;
 use crate::world::observer::{Conditions, Observation, cut_links};
 use crate::world::queue::Queue;
 pub use action::Action;
 use hosts::Host;
-use links::Flight;
+use links::{Flight, TIMING};
+use network::{NetworkEvent, SimNetwork};
 
 /// The highest member ID. A cluster of seven can add two members.
 pub const MEMBERS_MAX: u64 = 9;
@@ -61,15 +59,13 @@ const HEARTBEAT_US: u64 = 50_000;
 /// A cluster that only fails on request.
 pub struct Sandbox {
     choices: Choices,
-    /// Injects nothing. The network needs one.
-    injector: FaultInjector,
     founders: Vec<NodeId>,
     /// What a process starts with.
     options: Options,
     hosts: BTreeMap<NodeId, Host>,
-    network: SimNetwork<PeerMessage>,
+    network: SimNetwork,
     /// The attempts to connect. This queue also keeps the time.
-    dials: Queue<NetworkEvent<PeerMessage>>,
+    dials: Queue<NetworkEvent>,
     /// In the order in which they were sent.
     flights: Vec<Flight>,
     has_manual_timers: bool,
@@ -97,10 +93,8 @@ impl Sandbox {
         let founders: Vec<NodeId> = (1..=members).map(NodeId).collect();
         let configuration = Configuration::of_voters(founders.iter().copied());
         let joiners = (members + 1..=MEMBERS_MAX).map(NodeId);
-        let choices = Choices::of_seed(seed);
         let mut sandbox = Sandbox {
-            injector: FaultInjector::new(FaultRates::none(), Suppressed::new(), &choices),
-            choices,
+            choices: Choices::of_seed(seed),
             options: Options {
                 heartbeat_interval_us: HEARTBEAT_US,
                 election_timeout_us: ELECTION_US,
@@ -110,7 +104,7 @@ impl Sandbox {
             },
             hosts: founders.iter().map(|id| (*id, Host::new(*id, MemberOrigin::Founds))).collect(),
             founders: founders.clone(),
-            network: SimNetwork::new(&[]),
+            network: SimNetwork::new(TIMING),
             dials: Queue::new(),
             flights: Vec::new(),
             has_manual_timers: false,

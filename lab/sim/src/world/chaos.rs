@@ -214,6 +214,7 @@ impl<A: Application> World<A> {
                 node.paused_since_us = now_us;
             }
             node.paused_until_us = until;
+            self.transports.pause(now_us, member, until);
         }
         if self.should_inject(Fault::ClockJumped) {
             self.counts.count(Fault::ClockJumped);

@@ -44,6 +44,7 @@ impl<A: Application> World<A> {
         }
         let period = now_us / CHECK_PERIOD_US;
         if period.is_multiple_of(PERIODS_PER_CORRECTION) {
+            self.declare_servers();
             self.correct_lists();
         }
         if period.is_multiple_of(PERIODS_PER_DISK) {

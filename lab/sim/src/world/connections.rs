@@ -1,13 +1,17 @@
-//! Connects the members to the simulated network.
+//! Connects the members to their transports, and lets new servers ask for the member list.
 
-use jangada::driver::Event;
-use jangada_net::{ConnectionClass, PeerMessage};
+use std::io;
+
+use jangada::driver::{Event, Peers};
+use jangada::host::HostEvent;
+use jangada_net::{MemberList, PeerMessage, Route, SendError};
 use jangada_raft::NodeId;
 
 use crate::application::Application;
 use crate::invariants::Violation;
-use crate::world::handshakes::HandshakeResult;
-use crate::world::net::{NetworkContext, NetworkEvent, Notice, SimNetwork};
+use crate::runtime::network::MessageFaults;
+use crate::runtime::{ExitReason, News, Notice};
+use crate::world::node::MemberOrigin;
 use crate::world::timeline::Who;
 use crate::world::topology::Topology;
 use crate::world::{ScheduledEvent, World};
@@ -32,81 +36,92 @@ impl<A: Application> World<A> {
         self.cut_off_left_out();
     }
 
-    /// Runs an operation of the network, and queues the future events that it produces.
-    pub(crate) fn with_network<T>(
-        &mut self,
-        act: impl FnOnce(&mut SimNetwork<PeerMessage>, &mut NetworkContext<'_>) -> T,
-    ) -> T {
-        let mut context = NetworkContext {
-            now_us: self.queue.now_us(),
-            choices: &mut self.choices,
-            injector: &mut self.injector,
-            counts: &mut self.counts,
-        };
-        let result = act(&mut self.network, &mut context);
-        for (at_us, event) in self.network.later.drain(..) {
-            self.queue.push(at_us, ScheduledEvent::Network(event));
+    /// Runs the transports, and passes on what they report. Returns whether they have reported
+    /// anything.
+    pub(super) fn run_transports(&mut self) -> Result<bool, Violation> {
+        self.transports.run(self.now_us());
+        let mut has_news = false;
+        while let Some((machine, news)) = self.transports.take_news() {
+            has_news = true;
+            match news {
+                News::Notice(Notice::Event(event)) => HostEvent::of_transport(event, |event| {
+                    self.deliver(machine, root_event(event));
+                }),
+                News::Notice(Notice::Heard(from, peer)) => {
+                    self.check_heard(machine, from, &peer)?
+                }
+                News::Polled => self.wake(machine),
+                News::Dismissed(why) => self.dismiss(machine, why)?,
+                News::Listed(list) => self.take_member_list(machine, list),
+            }
         }
-        result
+        Ok(has_news)
     }
 
-    /// Delivers a message, or carries out an attempt to connect with its handshake.
-    pub(super) fn network_event(
+    /// Sends a message of a running member. Its host already knows if there is no connection.
+    pub(super) fn send(
         &mut self,
-        event: NetworkEvent<PeerMessage>,
+        from: NodeId,
+        to: NodeId,
+        message: &PeerMessage,
     ) -> Result<(), Violation> {
-        match event {
-            NetworkEvent::Arrive(packet) => {
-                if self.with_network(|network, context| network.arrives(context, &packet)) {
-                    let from = self.member_of(packet.from);
-                    let event = Event::Received { from, message: packet.message };
-                    self.deliver(packet.to, event);
-                }
-            }
-            NetworkEvent::Reconnect { from, to, class, epoch } => {
-                let way = (from, to, class);
-                let mut finds = self.knows_address(from, to);
-                if finds && self.network.reaches(from, to) && self.network.is_due(way, epoch) {
-                    match self.shake_hands(way)? {
-                        HandshakeResult::Connected => {}
-                        HandshakeResult::Refused => finds = false,
-                        HandshakeResult::Busy => {
-                            self.with_network(|network, context| {
-                                network.postpone(context, way, epoch);
-                            });
-                            return Ok(());
-                        }
-                    }
-                }
-                let notices = self
-                    .with_network(|network, context| network.reconnect(context, way, epoch, finds));
-                for notice in notices {
-                    self.notice(from, to, notice);
-                }
-            }
+        let World { transports, queue, choices, injector, counts, .. } = self;
+        let faults = MessageFaults { choices, injector, counts };
+        match transports.send(queue.now_us(), (from, to), (Route::root(0), message), faults) {
+            Err(SendError::Message(error)) => Err(Violation {
+                invariant: "every message can be encoded",
+                seen: format!("member {from} sends {message:?}: {error}"),
+            }),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
-    /// Translates what a connection reports into events for the member, as the runtime does.
-    fn notice(&mut self, member: NodeId, peer: NodeId, notice: Notice) {
-        let id = self.member_of(peer);
-        match notice {
-            Notice::ConnectionLost(ConnectionClass::Snapshots) => {
-                self.deliver(member, Event::SnapshotsLost(id))
-            }
-            Notice::ConnectionLost(_) => self.deliver(member, Event::ConnectionLost(id)),
-            Notice::PeerDown => self.deliver(member, Event::PeerDown(id)),
-            Notice::PeerUp => self.deliver(member, Event::PeerUp(id)),
-            Notice::Connected(_) => {
-                self.advertise_address(member, peer);
-                for (one, other) in [(member, peer), (peer, member)] {
-                    let node = &self.nodes[&other];
-                    let (peer, incarnation, level) =
-                        (node.id, node.incarnation, node.program.level);
-                    self.deliver(one, Event::HandshakeCompleted { peer, incarnation, level });
-                }
-            }
+    /// Applies a running member's new list of peers.
+    pub(super) fn update_peers(&mut self, member: NodeId, peers: &Peers) -> Result<(), Violation> {
+        let saved = self.transports.at(self.now_us(), member, |endpoint| endpoint.follow(peers));
+        self.check_saved(member, saved)
+    }
+
+    /// Saves what a running member's transport has learned about its peers.
+    pub(super) fn save_peers(&mut self, member: NodeId) -> Result<(), Violation> {
+        let running = self.nodes[&member].running.as_ref().expect("the process runs");
+        let knows_members = || running.process.member().status().knows_members();
+        let saved = self.transports.at(self.queue.now_us(), member, |it| it.save(knows_members));
+        self.check_saved(member, saved)
+    }
+
+    /// A process goes on with a full disk. Any other error needs an injected fault as its cause.
+    fn check_saved(&mut self, member: NodeId, saved: io::Result<()>) -> Result<(), Violation> {
+        match saved.map_err(ExitReason::from) {
+            Err(exit_reason) if !exit_reason.is_full() => self.handle_exit(member, exit_reason),
+            _ => Ok(()),
         }
+    }
+
+    /// Lets a new server ask the others whether it has been added.
+    pub(super) fn ask_for_member_list(&mut self, member: NodeId) {
+        let mut seeds = self.addresses();
+        let address = seeds.remove(&member).unwrap_or_default();
+        self.transports.ask(self.now_us(), member, address, seeds.into_values().collect());
+    }
+
+    /// Starts a new server with the members and keys that it was told, or lets it ask again.
+    fn take_member_list(&mut self, member: NodeId, list: Option<MemberList>) {
+        if let Some(MemberList { members, keys, .. }) = list {
+            self.note(format_args!("{member} finds itself among {members:?}"));
+            self.record(Who::Member(member), format_args!("has fetched the member list"));
+            let node = self.nodes.get_mut(&member).expect("there is such a member");
+            node.given = members.into_iter().map(|it| (it.id, it.addresses.concat())).collect();
+            (node.origin, node.peer_keys) = (MemberOrigin::Joins, keys);
+        }
+        self.queue.push(self.now_us(), ScheduledEvent::Start(member));
+    }
+}
+
+fn root_event(event: HostEvent) -> Event {
+    match event {
+        HostEvent::Received { from, message, .. } => Event::Received { from, message },
+        HostEvent::Root(event) => event,
+        other => unreachable!("no transport reports {other:?}"),
     }
 }

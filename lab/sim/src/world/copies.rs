@@ -12,7 +12,6 @@
 
 use jangada::driver::RecoveryReport;
 use jangada::identity::{LogStatus, StateRecord};
-use jangada_net::ConnectionClass;
 use jangada_raft::NodeId;
 
 use crate::application::Application;
@@ -46,17 +45,6 @@ impl<A: Application> World<A> {
         };
         let clones = self.nodes.iter().filter(plays).map(|(machine, _)| *machine);
         std::iter::once(member).chain(clones)
-    }
-
-    /// The host that a message to a member reaches: the first one to which its sender is connected.
-    pub(crate) fn receiving_host(
-        &self,
-        from: NodeId,
-        to: NodeId,
-        class: ConnectionClass,
-    ) -> NodeId {
-        let connected = |machine: &NodeId| self.network.is_connected(from, *machine, class);
-        self.hosts_of(to).find(connected).unwrap_or(to)
     }
 
     pub(crate) fn retire(&mut self, clone: NodeId) {
@@ -189,7 +177,9 @@ impl<A: Application> World<A> {
         copy.disk = node.disk.durable_copy();
         copy.incarnation = node.incarnation;
         copy.given.clone_from(&node.given);
-        copy.address = format!("{}-clone", node.address);
+        copy.address = format!("http://clone-{clone}:2380");
+        copy.key = node.key.clone();
+        copy.peer_keys.clone_from(&node.peer_keys);
         self.nodes.insert(clone, copy);
         let original = self.nodes.get_mut(&member).expect("listed");
         (original.was_copied, original.was_cloned) = (true, true);

@@ -68,6 +68,7 @@ impl<A: Application> World<A> {
             let now_us = self.now_us();
             let node = self.nodes.get_mut(&member).expect("listed");
             node.paused_until_us = node.paused_until_us.min(now_us);
+            self.transports.pause(now_us, member, now_us);
             if let Some(stall) = &mut node.stall {
                 stall.until_us = stall.until_us.min(now_us);
             }

@@ -6,21 +6,23 @@
 //! | `steps` | delivering events to members and carrying out their effects |
 //! | `jobs`, `workers` | the work of their logs and state machines |
 //! | `processes`, `node` | starting and ending their processes |
-//! | `connections`, [`net`], `handshakes` | the network |
+//! | `connections`, `addresses`, `handshakes` | their transports |
+//! | [`joining`] | their servers' visits |
 //! | `requests` | client requests |
 //! | `chaos`, [`fault_injector`], `gray_failures`, `copies` | fault injection |
 //! | `operator`, `staff`, [`forced`], [`restored`] | the operator's actions |
 //! | `checks`, `service`, `liveness` | checking the [`Invariants`] |
 //! | [`trace`], [`timeline`], [`observer`], `observed` | recording what happens |
 //!
-//! 1. Only events of the queue change the world, so the queue's order determines the run.
+//! 1. Only the events of the queue and the transports' tasks change the world, in the order of their
+//!    times.
 //! 2. The trace contains every event that reaches a member and every effect of it.
 //! 3. [`Choices`] makes every random decision.
 
 pub mod clocks;
 pub mod fault_injector;
 pub mod forced;
-pub mod net;
+pub mod joining;
 pub mod observer;
 pub mod programs;
 pub mod queue;
@@ -51,9 +53,9 @@ mod steps;
 mod workers;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 
 use jangada::raw::{Placement, StateMachine, Status};
-use jangada_net::PeerMessage;
 use jangada_raft::{Index, NodeId};
 
 use crate::application::Application;
@@ -63,11 +65,13 @@ use crate::disk::SimDisk;
 use crate::disk::ledger::{CorruptionCounts, Ledger};
 use crate::faults::{Fault, FaultCounts, FaultRates};
 use crate::invariants::{AppliedCommand, Invariants, Violation};
+use crate::runtime::Transports;
+use crate::runtime::network::{Network, Timing};
 use crate::world::checks::CHECK_PERIOD_US;
 use crate::world::fault_injector::{FaultInjector, Suppressed};
 use crate::world::forced::Remains;
+use crate::world::joining::{DeclaredServers, Joining};
 use crate::world::liveness::{Calm, LeftOut};
-use crate::world::net::{NetworkEvent, SimNetwork};
 use crate::world::node::MemberOrigin::Founds;
 use crate::world::node::SimNode;
 use crate::world::operator::Operator;
@@ -82,6 +86,9 @@ pub use requests::{Happened, unique_payload};
 
 /// The interval between two draws of faults, in microseconds.
 pub const FAULT_PERIOD: u64 = 100_000;
+
+/// The label of the random sequence that decides whether servers declare their members.
+const JOINING_LABEL: u64 = 0x6a6f_696e;
 
 /// The settings of a world.
 #[derive(Clone, Debug)]
@@ -122,7 +129,6 @@ impl Default for WorldOptions {
 /// An event in the queue. One with a `boot` is dropped if that process has ended meanwhile.
 #[derive(Debug)]
 pub(crate) enum ScheduledEvent {
-    Network(NetworkEvent<PeerMessage>),
     Step {
         member: NodeId,
         boot: u64,
@@ -179,7 +185,11 @@ pub struct World<A: Application> {
     /// The faults that have taken effect.
     pub(crate) counts: FaultCounts,
     pub(crate) queue: Queue<ScheduledEvent>,
-    pub(crate) network: SimNetwork<PeerMessage>,
+    pub(crate) network: Rc<Network>,
+    pub(crate) transports: Transports,
+    /// `None` if the servers declare nothing.
+    joining: Option<Joining<A::StateMachine>>,
+    declared: DeclaredServers,
     /// All hosts that ever existed, by host ID.
     pub(crate) nodes: BTreeMap<NodeId, SimNode<A>>,
     pub(crate) invariants: Invariants,
@@ -221,7 +231,11 @@ impl<A: Application> World<A> {
         let ids: Vec<NodeId> = (1..=options.members).map(NodeId).collect();
         let held_bytes_max = options.member.held_bytes_max;
         let ledger = Ledger::new(&ids);
+        let network = Network::new(Timing::BRISK);
         let mut world = World {
+            transports: Transports::new(&network, &choices),
+            joining: application.joining(&mut choices.apart(JOINING_LABEL)),
+            declared: DeclaredServers::default(),
             application,
             trace: Trace::new(options.lines_max),
             timeline: Timeline::new(options.lines_max > 0),
@@ -234,7 +248,7 @@ impl<A: Application> World<A> {
             choices,
             counts: FaultCounts::default(),
             queue: Queue::new(),
-            network: SimNetwork::new(&ids),
+            network,
             nodes: ids.iter().map(|id| (*id, SimNode::new(*id, Founds))).collect(),
             invariants: Invariants::of(&ids),
             bounds: Bounds::of_members(held_bytes_max),
@@ -386,8 +400,7 @@ impl<A: Application> World<A> {
     #[must_use]
     pub fn are_connected(&self, one: NodeId, other: NodeId) -> bool {
         let is_running = |member: NodeId| self.process(member).is_some();
-        let reaches = self.network.reaches(one, other) && self.network.reaches(other, one);
-        is_running(one) && is_running(other) && reaches
+        is_running(one) && is_running(other) && self.network.reaches(one, other)
     }
 
     /// The members whose disk is full, or was within the last `within_us` microseconds.
@@ -425,9 +438,22 @@ impl<A: Application> World<A> {
     /// # Errors
     /// The first violated invariant.
     pub fn advance(&mut self, end_us: u64) -> Result<bool, Violation> {
-        let Some(later) = self.queue.pop_until(end_us) else { return Ok(false) };
-        match later {
-            ScheduledEvent::Network(event) => self.network_event(event)?,
+        loop {
+            let due_us = self.transports.next_us().filter(|due_us| *due_us <= end_us);
+            match (self.queue.pop_until(due_us.unwrap_or(end_us)), due_us) {
+                (Some(event), _) => self.carry_out_event(event)?,
+                (None, Some(_)) if self.run_transports()? => {}
+                (None, Some(_)) => continue,
+                (None, None) => return Ok(false),
+            }
+            self.timeline.record_faults(self.queue.now_us(), &self.counts);
+            self.observe_conditions();
+            return Ok(true);
+        }
+    }
+
+    fn carry_out_event(&mut self, event: ScheduledEvent) -> Result<(), Violation> {
+        match event {
             ScheduledEvent::Step { member, boot, at_us } => {
                 self.in_its_cluster(member, |world| world.step(member, boot, at_us))?;
             }
@@ -462,9 +488,7 @@ impl<A: Application> World<A> {
             ScheduledEvent::Retire(clone) => self.retire(clone),
             ScheduledEvent::Timer(token) => self.happened.push_back(Happened::Timer(token)),
         }
-        self.timeline.record_faults(self.queue.now_us(), &self.counts);
-        self.observe_conditions();
-        Ok(true)
+        Ok(())
     }
 
     /// Whether copies of members, which may have forgotten their promises, have elected a leader.

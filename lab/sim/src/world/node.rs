@@ -1,14 +1,14 @@
 //! A node of the simulated world: its disk and its current process.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::ops::Range as Span;
+use std::sync::Arc;
 
 use jangada::driver::Now;
-use jangada::identity::{Boots, Directory, Moves, OwnAddresses, StateRecord};
+use jangada::identity::{Boots, StateRecord};
 use jangada::raw::{InitialClusterState, MemberAddress, Placement, StateMachine, Versions};
-use jangada_net::handshake::NEWEST_VERSION;
-use jangada_raft::{Configuration, HardState, Index, LogIdRange, NodeId, RoleKind, Term};
+use jangada_net::handshake::{NEWEST_VERSION, PeerKey, PublicKey};
+use jangada_raft::{Configuration, HardState, LogIdRange, NodeId, RoleKind, Term};
 use jangada_wal::{Identity, LastApplied, Options, Recovered, Report, Wal};
 
 use crate::application::{Application, SharedObservations, Witness};
@@ -17,8 +17,10 @@ use crate::disk::ledger::Corruption;
 use crate::disk::{DiskHandle, SimDisk};
 use crate::invariants::Written;
 use crate::runtime::process::Process;
-use crate::runtime::{self, ExitReason, Found, Recovery, Settings};
-use crate::world::addresses::{KnownPeers, first_address};
+use crate::runtime::{
+    self, EndpointStart, ExitReason, Found, PeerSettings, Recovery, Settings, Transports,
+};
+use crate::world::addresses::first_address;
 use crate::world::clocks::Clocks;
 use crate::world::gray_failures::{PendingWrite, Stall};
 use crate::world::programs::Program;
@@ -42,6 +44,8 @@ pub(crate) enum MemberOrigin {
     Founds,
     /// It was added later, and starts without a configuration.
     Joins,
+    /// It joins once a member has listed it.
+    Asks,
 }
 
 /// A host: its disk, flags and faults, which outlive its processes.
@@ -67,7 +71,9 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) next_address: Option<String>,
     /// The members and their addresses in the flags.
     pub(crate) given: BTreeMap<NodeId, String>,
-    pub(crate) peers: KnownPeers,
+    pub(crate) key: Arc<PeerKey>,
+    /// The keys in the member list with which it has joined.
+    pub(crate) peer_keys: BTreeMap<NodeId, PublicKey>,
     /// The limits and intervals in the flags, if the operator has changed them.
     pub(crate) flags: Option<jangada::raw::Options>,
     /// Whether the process has received SIGTERM, and ends once it no longer leads.
@@ -147,12 +153,10 @@ pub(crate) struct Running<A: Application> {
     pub(crate) since_us: u64,
     /// The number of starts on this disk; `None` if the disk was full.
     pub(crate) boots: Option<Boots>,
-    /// The count in its handshakes; 0 if it has none.
-    pub(crate) boot_count: u32,
-    pub(crate) directory: Directory,
-    pub(crate) moves: Moves,
-    /// Which earlier addresses the member's last handshakes have replaced.
-    pub(crate) replaces: u32,
+    /// What its transport starts from, until it has started.
+    pub(crate) endpoint: Option<EndpointStart>,
+    /// When the process of each peer that it has heard last was started.
+    pub(crate) heard: BTreeMap<NodeId, u64>,
     /// The sequence number of the last proposal.
     pub(crate) sequence: u64,
     /// The number of the last read.
@@ -190,7 +194,8 @@ impl<A: Application> SimNode<A> {
             address: first_address(id),
             next_address: None,
             given: BTreeMap::new(),
-            peers: KnownPeers::default(),
+            key: Arc::new(PeerKey::generate()),
+            peer_keys: BTreeMap::new(),
             flags: None,
             is_stopping: false,
             stopped_until_us: 0,
@@ -262,13 +267,9 @@ impl<A: Application> SimNode<A> {
             })?;
         let (hard_state, range) = at_start.expect("a recovery finds a log");
         let (machine, seen) = Witness::new(machine, self.placement, A::wrong_command);
-        let (started, boot_count) = (recovery.start_host(machine, None)?, recovery.boot_count());
-        let Recovery { log, recovered, metadata, record, own, boots, .. } = recovery;
-        self.peers = KnownPeers::default();
-        self.peers.remember(&metadata);
-        let newest = recovered.configurations.last().map_or(Index(0), |(index, _)| *index);
-        let directory =
-            Directory::new(self.id, self.initial_cluster_state(), &self.given(), own, newest);
+        let started = recovery.start_host(machine, None)?;
+        let endpoint = Some(EndpointStart::new(&recovery, &settings, self.peer_settings()));
+        let Recovery { log, recovered, record, boots, .. } = recovery;
         Ok(Running {
             process: Process::new(started, log, disk),
             record,
@@ -277,10 +278,8 @@ impl<A: Application> SimNode<A> {
             boot_id: settings.boot_id,
             since_us: now_us,
             boots,
-            boot_count,
-            replaces: directory.advertised().replaces,
-            directory,
-            moves: Moves::new(self.id),
+            endpoint,
+            heard: BTreeMap::new(),
             // It reuses the numbers that were in flight, whose responses may still arrive.
             sequence: self.sequence.saturating_sub(REUSED_SEQUENCES),
             batch: 0,
@@ -335,22 +334,30 @@ impl<A: Application> SimNode<A> {
         }
     }
 
-    fn initial_cluster_state(&self) -> InitialClusterState {
-        match self.origin {
-            MemberOrigin::Founds => InitialClusterState::Bootstrap,
-            MemberOrigin::Joins => InitialClusterState::Join,
+    fn peer_settings(&self) -> PeerSettings {
+        let given = self.given.iter().filter(|(id, _)| **id != self.id);
+        let given = given.chain([(&self.id, &self.address)]);
+        PeerSettings {
+            listens_at: Some(self.address.clone()),
+            members: given
+                .map(|(id, at)| MemberAddress { id: *id, addresses: vec![at.clone()] })
+                .collect(),
+            initial_cluster_state: match self.origin {
+                MemberOrigin::Founds => InitialClusterState::Bootstrap,
+                MemberOrigin::Joins | MemberOrigin::Asks => InitialClusterState::Join,
+            },
+            seeds: Vec::new(),
+            key: Arc::clone(&self.key),
+            peer_keys: self.peer_keys.clone(),
+            wire: self.program.wire,
+            limits: Transports::limits(),
         }
-    }
-
-    fn given(&self) -> Vec<MemberAddress> {
-        let given = self.given.iter();
-        given.map(|(id, at)| MemberAddress { id: *id, addresses: vec![at.clone()] }).collect()
     }
 
     fn first(&self, members: &[NodeId]) -> Configuration {
         match self.origin {
             MemberOrigin::Founds => founded(members),
-            MemberOrigin::Joins => Configuration::default(),
+            MemberOrigin::Joins | MemberOrigin::Asks => Configuration::default(),
         }
     }
 
@@ -387,10 +394,6 @@ impl<A: Application> SimNode<A> {
 }
 
 impl<A: Application> Running<A> {
-    pub(crate) fn save_addresses(&self, addresses: &OwnAddresses) -> io::Result<()> {
-        addresses.save(&self.record)
-    }
-
     /// If marking the disk fails, the peers will recognise the copy again.
     pub(crate) fn mark_copy(&self, witness: NodeId) {
         if let Some(boots) = self.boots {

@@ -47,6 +47,8 @@ pub struct OperatorActions {
     pub transfers: u64,
     /// Removed members that have stopped.
     pub removed: u64,
+    /// Members that a visit has stopped.
+    pub dismissed: u64,
     /// Installed snapshots.
     pub snapshots: u64,
     /// Members that have recovered everything that their disks had lost.
@@ -83,6 +85,7 @@ impl OperatorActions {
         self.changes += other.changes;
         self.transfers += other.transfers;
         self.removed += other.removed;
+        self.dismissed += other.dismissed;
         self.snapshots += other.snapshots;
         self.recovered += other.recovered;
         self.aborted += other.aborted;
@@ -108,12 +111,14 @@ impl fmt::Display for OperatorActions {
         } = self;
         write!(
             f,
-            "{changes} membership changes, {removed} removed, {transfers} leadership transfers, \
-             {snapshots} snapshots installed, {recovered} members recovered, {stalled_leaders} leaders \
+            "{changes} membership changes, {removed} removed, {} stopped by a visit, \
+             {transfers} leadership transfers, {snapshots} snapshots installed, \
+             {recovered} members recovered, {stalled_leaders} leaders \
              replaced and {aborted} processes aborted for a stalled disk, {quarantined} members \
              quarantined, {brought_back} recovered, {found_out} parts of wrong snapshots \
              rejected, {} copies recognised, {} runs ended early by an unrecognised one, \
              the rule of service applied for {} s",
+            self.dismissed,
             self.copies_ended + self.rollbacks_noticed,
             self.copies_unrecognised,
             self.service_due_us / 1_000_000
@@ -159,12 +164,13 @@ impl<A: Application> World<A> {
         let mut learners: BTreeSet<NodeId> = known.learners.iter().copied().collect();
         learners.retain(|learner| !voters.contains(learner));
         let new = self.nodes.len() < SERVERS_MAX;
+        let catch_up = if self.choices.below(8) == 0 { CatchUp::Skip } else { CatchUp::First };
         match self.choices.below(8) {
             0 | 1 if new && voters.len() < VOTERS_MAX => {
-                voters.insert(self.new_server());
+                voters.insert(self.new_server(catch_up));
             }
             2 if new => {
-                learners.insert(self.new_server());
+                learners.insert(self.new_server(catch_up));
             }
             // Promotes a learner.
             3 if !learners.is_empty() => {
@@ -175,13 +181,13 @@ impl<A: Application> World<A> {
             }
             // Replaces all voters.
             4 if self.nodes.len() + voters.len() <= SERVERS_MAX => {
-                voters = voters.iter().map(|_| self.new_server()).collect();
+                voters = voters.iter().map(|_| self.new_server(catch_up)).collect();
                 learners.clear();
             }
             // Replaces one voter.
             5 if new => {
                 self.remove_random(&mut voters);
-                voters.insert(self.new_server());
+                voters.insert(self.new_server(catch_up));
             }
             6 if !learners.is_empty() => self.remove_random(&mut learners),
             _ if voters.len() > 1 => self.remove_random(&mut voters),
@@ -201,10 +207,7 @@ impl<A: Application> World<A> {
             addresses: members.map(|id| (*id, address(id))).collect(),
             voters: voters.into_iter().collect(),
             learners: learners.into_iter().collect(),
-            catch_up: match self.choices.below(8) {
-                0 => CatchUp::Skip,
-                _ => CatchUp::First,
-            },
+            catch_up,
         };
         self.counts.count(Fault::MembersChanged);
         self.note(format_args!("{asked} is asked for {change:?}"));
@@ -246,14 +249,16 @@ impl<A: Application> World<A> {
         RequestId(OPERATOR_REQUEST_IDS + self.operator.asked)
     }
 
-    /// Creates a server with an unused ID, and schedules its start. Its flags contain the current
-    /// addresses, as if it had fetched the member list.
-    fn new_server(&mut self) -> NodeId {
+    /// Creates a server with an unused ID, and schedules its start. It asks for the member list, or
+    /// has the current addresses in its flags. It must have them if it is to vote at once, since no
+    /// member may apply its addition without it.
+    fn new_server(&mut self, catch_up: CatchUp) -> NodeId {
         let last = self.nodes.keys().next_back().expect("there are members");
         let id = NodeId(last.0 + 1);
-        let mut node = SimNode::new(id, MemberOrigin::Joins);
+        let asks = catch_up == CatchUp::First && self.choices.below(4) != 0;
+        let origin = if asks { MemberOrigin::Asks } else { MemberOrigin::Joins };
+        let mut node = SimNode::new(id, origin);
         node.given = self.addresses();
-        node.given.insert(id, node.address.clone());
         self.nodes.insert(id, node);
         let after = self.choices.between(START_US.0, START_US.1);
         self.queue.push(self.now_us() + after, ScheduledEvent::Start(id));

@@ -11,8 +11,7 @@ use crate::invariants::Violation;
 use crate::runtime::ExitReason;
 use crate::world::jobs::FULL_RETRY_US;
 use crate::world::liveness::LeftOut;
-use crate::world::net::Ending;
-use crate::world::node::{Opened, Running};
+use crate::world::node::{MemberOrigin, Opened, Running};
 use crate::world::observer::is_observed;
 use crate::world::timeline::Who;
 use crate::world::{Happened, ScheduledEvent, World};
@@ -44,6 +43,10 @@ impl<A: Application> World<A> {
         }
         if self.queue.now_us() < node.stopped_until_us {
             self.queue.push(node.stopped_until_us, ScheduledEvent::Start(member));
+            return Ok(());
+        }
+        if node.origin == MemberOrigin::Asks {
+            self.ask_for_member_list(member);
             return Ok(());
         }
         node.clocks.start(self.queue.now_us(), self.choices.below(1 << 40));
@@ -106,11 +109,12 @@ impl<A: Application> World<A> {
             self.invariants.finish_write(member)?;
         }
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        node.running = Some(running);
-        let running = self.nodes[&member].running.as_ref().expect("the process runs");
+        let endpoint = running.endpoint.take().expect("a process starts one transport");
         let peers = running.process.member().peers();
+        node.running = Some(running);
+        let visits = self.start_joining(member);
+        self.transports.start(self.now_us(), member, endpoint.with_visits(visits));
         self.update_peers(member, &peers)?;
-        self.with_network(|network, context| network.started(context, member));
         if self.nodes[&member].is_known_to_clients() {
             self.happened.push_back(Happened::Started { member });
         }
@@ -210,16 +214,10 @@ impl<A: Application> World<A> {
         self.record_end(member, death, &running);
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         // Disables the disk first, so that destructors of the process cannot change it.
-        let ending = match death {
-            Death::Killed => {
-                node.disk.kill_process();
-                Ending::Refused
-            }
-            Death::PowerLost => {
-                self.lose_power(member);
-                Ending::Silent
-            }
-        };
+        match death {
+            Death::Killed => node.disk.kill_process(),
+            Death::PowerLost => self.lose_power(member),
+        }
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         node.boot += 1;
         node.step_at_us = None;
@@ -233,7 +231,7 @@ impl<A: Application> World<A> {
         drop(running);
         self.ledger.cancel_machine_error(member);
         self.count_disk_faults(member);
-        self.with_network(|network, context| network.ended(context, member, ending));
+        self.transports.end(self.now_us(), member, death == Death::Killed);
         if self.nodes[&member].is_clone() {
             return;
         }

@@ -3,8 +3,6 @@
 //! 1. A message uses the newest version that both ends support.
 //! 2. A process that is too old for its cluster does not start. A newer one does.
 
-use jangada_net::wire::{decode_as, encode_as};
-use jangada_net::{PeerMessage, Route};
 use jangada_raft::NodeId;
 
 use crate::application::Application;
@@ -38,17 +36,5 @@ impl<A: Application> World<A> {
         self.record(Who::Member(member), format_args!("is too old for the cluster"));
         self.nodes[&member].disk.kill_process();
         self.queue.push(self.now_us(), ScheduledEvent::Start(member));
-    }
-
-    /// Encodes and decodes a message in the newest version that both ends support.
-    pub(crate) fn reencode(&self, from: NodeId, to: NodeId, message: PeerMessage) -> PeerMessage {
-        if self.options.programs.is_empty() {
-            return message;
-        }
-        let wire = |member: NodeId| self.nodes.get(&member).map_or(0, |node| node.program.wire);
-        let version = wire(from).min(wire(to)).max(1);
-        let bytes = encode_as(version, Route::root(0), &message);
-        let bytes = bytes.expect("what a member says can be sent");
-        decode_as(version, bytes).expect("what is sent can be read").1
     }
 }

@@ -116,11 +116,9 @@ impl<A: Application> World<A> {
     }
 
     fn start_server_after(&mut self, id: NodeId, address: String, after_us: u64) {
-        let mut node = SimNode::new(id, MemberOrigin::Joins);
+        let mut node = SimNode::new(id, MemberOrigin::Asks);
         node.address = address;
         self.nodes.insert(id, node);
-        let given = self.addresses();
-        self.nodes.get_mut(&id).expect("the node exists").given = given;
         self.queue.push(self.now_us() + after_us, ScheduledEvent::Start(id));
     }
 

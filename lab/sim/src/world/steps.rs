@@ -16,7 +16,6 @@ use crate::invariants::Violation;
 use crate::runtime::process::{Output, Task};
 use crate::world::gray_failures::{check_snapshot_work, is_unreadable};
 use crate::world::jobs::WORK_US;
-use crate::world::net::Repeat;
 use crate::world::node::Running;
 use crate::world::{Happened, ScheduledEvent, World, fingerprint};
 
@@ -117,7 +116,8 @@ impl<A: Application> World<A> {
         let Some(running) = node.running.as_mut() else { return Ok(()) };
         self.bounds.record_inbox(&running.process.inbox);
         let mut is_quarantined = running.process.member().quarantine().is_some();
-        let (mut outputs, panic) = running.process.step(now, &mut |effect| {
+        let check_open = |to, class| self.transports.check_open((member, to), class);
+        let (mut outputs, panic) = running.process.step(now, &check_open, &mut |effect| {
             self.trace.chain(
                 |into| {
                     (now_us, member).hash(into);
@@ -148,6 +148,10 @@ impl<A: Application> World<A> {
         }
         if let Some(panic) = panic {
             return self.handle_unreadable(member, panic);
+        }
+        self.save_peers(member)?;
+        if self.nodes[&member].running.is_none() {
+            return Ok(());
         }
         self.tend_worker(member, has_new_job);
         let next_us = self.running(member).process.next_step_us();
@@ -276,15 +280,10 @@ impl<A: Application> World<A> {
             PeerMessage::Snapshot(message) => self.handle_snapshot_message(member, to, message),
             _ => {}
         }
-        if self.nodes[&member].running.is_none() {
-            return Ok(());
+        match self.nodes[&member].running {
+            Some(_) => self.send(member, to, &message),
+            None => Ok(()),
         }
-        let to = self.receiving_host(member, to, message.class());
-        let way = (member, to, message.class());
-        let repeat = repeat_of(&message);
-        let message = self.reencode(member, to, message);
-        self.with_network(|network, context| network.send(context, way, message, repeat));
-        Ok(())
     }
 
     fn reply_to_proposal(
@@ -318,31 +317,5 @@ impl<A: Application> World<A> {
         }
         self.happened.push_back(Happened::Refused { proposal_id, reason });
         Ok(())
-    }
-}
-
-/// Whether the network may duplicate a message (network rule 4). A duplicate of a forwarded
-/// proposal or of a call would be a second request.
-fn repeat_of(message: &PeerMessage) -> Repeat {
-    match message {
-        PeerMessage::Forward(_)
-        | PeerMessage::ForwardRefused { .. }
-        | PeerMessage::AdminRequest { .. }
-        | PeerMessage::AdminResponse { .. }
-        | PeerMessage::LeaderCall { .. }
-        | PeerMessage::LeaderCallResponse { .. } => Repeat::Forbidden,
-        PeerMessage::Raft(_)
-        | PeerMessage::Append { .. }
-        | PeerMessage::Snapshot(_)
-        | PeerMessage::EntriesRequest { .. }
-        | PeerMessage::EntriesResponse { .. }
-        | PeerMessage::ReadIndexRequest { .. }
-        | PeerMessage::ReadIndexResponse { .. }
-        | PeerMessage::LeadershipClaim { .. }
-        | PeerMessage::ClaimDeclined { .. }
-        | PeerMessage::HashRequest { .. }
-        | PeerMessage::HashResponse { .. }
-        | PeerMessage::HashDiffers { .. }
-        | PeerMessage::Host(_) => Repeat::Allowed,
     }
 }

@@ -1,39 +1,32 @@
 //! Opens and runs a member as `jangada::raw::open` does, on a simulated disk.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::error::Error;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use jangada::driver::{Event, Job, LogRequest, Now, Peers, RecoveryReport, SnapshotWork, StateJob};
 use jangada::host::{Host, HostEvent, HostIo, Mailbox, Readiness, StartedHost};
-use jangada::identity::{Boots, Directory, Move, Moves, StateRecord};
-use jangada::raw::{
-    Handle, InitialClusterState, MemberAddress, Options, StateMachine, StepResult, Versions,
-};
+use jangada::identity::{Boots, Moves, StateRecord};
+use jangada::raw::{Handle, InitialClusterState, Options, StateMachine, StepResult, Versions};
 use jangada::{NodeId, StopReason};
-use jangada_net::handshake::{Advertised, PeerKey, PublicKey};
-use jangada_net::transport::Proof;
 use jangada_net::visit::Visits;
-use jangada_net::{
-    PeerMessage, PeerTable, Route, SendError, TransportConfig, TransportEvent, TransportLimits,
+use jangada_net::{PeerMessage, Route, SendError};
+use jangada_raft::{Configuration, SoftState};
+use jangada_sim::runtime::executor::{
+    Machine, Scope, Spawner, first, inject, now_us, random, sleep, sleep_between, sleep_until,
 };
-use jangada_raft::{Configuration, Index, SoftState};
-use jangada_sim::runtime::{self, ExitReason, LogThread, Recovery};
+use jangada_sim::runtime::network::Network;
+use jangada_sim::runtime::{
+    self, Endpoint, EndpointStart, ExitReason, LogThread, Notice, PeerSettings, Recovery,
+};
 use jangada_sim::world::clocks::Clocks;
 use jangada_sim::{DiskHandle, Fault, SimDisk};
 use jangada_wal::Identity;
 use tokio::sync::Notify;
-
-use super::executor::{
-    Machine, Scope, Spawner, first, inject, now_us, random, sleep, sleep_between, sleep_until,
-};
-use super::network::{Listener, Network};
-use super::transport::Transport;
 
 /// The duration of a write with its sync, and of any job.
 const WORK_US: (u64, u64) = (100, 2_000);
@@ -54,13 +47,9 @@ const DISK_WORKS: &str = "the disk works";
 pub(crate) struct Settings {
     pub(crate) cluster: u64,
     pub(crate) id: NodeId,
-    pub(crate) members: Vec<MemberAddress>,
-    pub(crate) initial_cluster_state: InitialClusterState,
     pub(crate) advertised: Vec<String>,
-    pub(crate) seeds: Vec<String>,
-    pub(crate) key: Arc<PeerKey>,
-    pub(crate) peer_keys: BTreeMap<NodeId, PublicKey>,
     pub(crate) options: Options,
+    pub(crate) peers: PeerSettings,
     /// `None` for a member that opens no port.
     pub(crate) visits: Option<Visits>,
 }
@@ -79,19 +68,14 @@ pub(crate) struct Running {
     host: Host,
     io: Io,
     boots: Option<Boots>,
-    /// The seeds that are to be saved as spent.
-    fresh_seeds: Option<Vec<String>>,
-    _listeners: Option<[Rc<Listener>; 2]>,
+    record: StateRecord<DiskHandle>,
     _scope: Scope,
 }
 
 /// Carries out the effects of a host.
 struct Io {
-    transport: Rc<Transport>,
-    directory: Directory,
-    moves: Rc<Moves>,
+    endpoint: Endpoint,
     mailbox: Mailbox,
-    record: StateRecord<DiskHandle>,
     log: Rc<Queue<LogRequest>>,
     state_jobs: Rc<Queue<StateJob>>,
     spawner: Spawner,
@@ -149,55 +133,29 @@ pub(crate) fn open<M: StateMachine>(
     let mut recovery = runtime::recover(&disk, &start, None, &mut |_| {}).map_err(ended)?;
     let StartedHost { first: host, mailbox, root: handle, .. } =
         recovery.start_host(state_machine, None).map_err(ended)?;
-    let Recovery { log: log_thread, recovered, metadata, record, own, boots, .. } = recovery;
-    let newest = recovered.configurations.last().map_or(Index(0), |(index, _)| *index);
-    let directory =
-        Directory::new(id, settings.initial_cluster_state, &settings.members, own, newest);
-    let mut peers = settings.peer_keys;
-    peers.extend(record.state().peer_keys);
-    peers.remove(&id);
-    let config = TransportConfig {
-        cluster: settings.cluster,
-        group: 0,
-        member: id,
-        incarnation: recovered.identity.incarnation,
-        advertised: directory.advertised(),
-        seeds: seed_addresses(&settings.members, settings.seeds, &settings.advertised),
-        level: start.level,
-        boots: boots.map_or(0, |boots| boots.count),
-        peers: Vec::new(),
-        limits: TransportLimits::default(),
-        security: None,
-        proof: Some(Proof { key: settings.key, peers, is_demanded: true }),
-        visits: settings.visits,
-    };
-
-    let (scope, moves) = (Scope::on(machine), Rc::new(Moves::new(id)));
-    let (spawner, report) = (scope.spawner(), reporter(&moves, &mailbox));
-    let (transport, listeners) = Transport::start(&config, (network, spawner), report);
-    let spent_seeds = record.state().spent_seeds;
-    let fresh_seeds = Some(config.seeds).filter(|seeds| *seeds != spent_seeds);
-    transport.update(|table| {
-        let incarnations = metadata.peer_incarnations.iter();
-        incarnations.for_each(|(peer, expected)| table.expect_incarnation(peer, Some(expected)));
-        metadata.peer_boots.iter().for_each(|(peer, boot)| table.remember_boot(*peer, *boot));
-        table.set_spent_seeds(spent_seeds);
+    let listens_at = settings.peers.listens_at.filter(|_| settings.visits.is_some());
+    let endpoint =
+        EndpointStart::new(&recovery, &start, PeerSettings { listens_at, ..settings.peers });
+    let (endpoint, inbox) = (endpoint.with_visits(settings.visits), mailbox.clone());
+    let endpoint = Endpoint::start(endpoint, (network, NodeId(machine)), move |notice| {
+        if let Notice::Event(event) = notice {
+            HostEvent::of_transport(event, |event| inbox.push(event));
+        }
     });
+    let (Recovery { log: log_thread, record, boots, .. }, scope) = (recovery, Scope::on(machine));
     let (log, state_jobs) = (Queue::new(), Queue::new());
     scope.spawn(write_log(log_thread, Rc::clone(&log), mailbox.clone()));
     scope.spawn(save_states(disk.clone(), Rc::clone(&state_jobs), mailbox.clone()));
-    scope.spawn(correct_list(handle.clone(), Rc::clone(&moves)));
-    let rolled_back = Box::new(rolled_back);
-    let mut io =
-        Io { transport, directory, moves, mailbox, record, log, state_jobs, spawner, rolled_back };
+    scope.spawn(correct_list(handle.clone(), Rc::clone(endpoint.moves())));
+    let (spawner, rolled_back) = (scope.spawner(), Box::new(rolled_back));
+    let mut io = Io { endpoint, mailbox, log, state_jobs, spawner, rolled_back };
     io.peers(host.root_peers().expect("the host has just started"));
-    let _listeners = config.visits.map(|_| listeners);
-    Ok((Running { host, io, boots, fresh_seeds, _listeners, _scope: scope }, handle))
+    Ok((Running { host, io, boots, record, _scope: scope }, handle))
 }
 
 fn process_settings(settings: &Settings, level: u16) -> runtime::Settings {
-    let members = settings.members.iter();
-    let first = match settings.initial_cluster_state {
+    let members = settings.peers.members.iter();
+    let first = match settings.peers.initial_cluster_state {
         InitialClusterState::Bootstrap => Configuration {
             addresses: members
                 .clone()
@@ -228,29 +186,6 @@ fn process_settings(settings: &Settings, level: u16) -> runtime::Settings {
     }
 }
 
-fn seed_addresses(
-    members: &[MemberAddress],
-    mut seeds: Vec<String>,
-    own: &[String],
-) -> Vec<String> {
-    seeds.extend(members.iter().flat_map(|member| member.addresses.clone()));
-    seeds.retain(|seed| !own.contains(seed));
-    seeds.sort_unstable();
-    seeds.dedup();
-    seeds
-}
-
-fn reporter(moves: &Rc<Moves>, mailbox: &Mailbox) -> impl Fn(TransportEvent) + 'static {
-    let (moves, mailbox) = (Rc::clone(moves), mailbox.clone());
-    move |event| {
-        if let TransportEvent::Moved { peer, advertised } = &event {
-            let Advertised { addresses, replaces } = advertised.clone();
-            moves.insert(*peer, Move { addresses, replaces });
-        }
-        HostEvent::of_transport(event, |event| mailbox.push(event));
-    }
-}
-
 impl Running {
     /// Steps the host until its member stops by itself.
     pub(crate) async fn run(&mut self) -> StopReason {
@@ -266,18 +201,12 @@ impl Running {
             sleep_between((1, 60)).await;
             poll_fn(|context| Poll::Ready(host.poll(context.waker()))).await;
             host.step(now(), io);
-            if let Some(keys) = io.transport.update(PeerTable::changed_keys) {
-                io.record.update(|state| state.peer_keys = keys).expect(DISK_WORKS);
-            }
-            let knows_members = |_: &mut _| host.root_status().is_some_and(|it| it.knows_members());
-            if let Some(seeds) = self.fresh_seeds.take_if(knows_members) {
-                io.transport.update(|table| table.set_spent_seeds(seeds.clone()));
-                io.record.update(|state| state.spent_seeds = seeds).expect(DISK_WORKS);
-            }
+            let knows_members = || host.root_status().is_some_and(|it| it.knows_members());
+            io.endpoint.save(knows_members).expect(DISK_WORKS);
             let Some(reason) = host.stop_reason() else { continue };
             if let (StopReason::ClonedDirectory { witness, .. }, Some(boots)) = (reason, self.boots)
             {
-                boots.mark_copy(&io.record, witness).expect(DISK_WORKS);
+                boots.mark_copy(&self.record, witness).expect(DISK_WORKS);
             }
             return reason;
         }
@@ -323,7 +252,7 @@ async fn correct_list<M: StateMachine>(handle: Handle<M>, moves: Rc<Moves>) {
 
 impl HostIo for Io {
     fn send(&mut self, to: NodeId, route: Route, message: &PeerMessage) -> Result<(), SendError> {
-        self.transport.send(to, route, message)
+        self.endpoint.send(to, route, message)
     }
 
     fn flush(&mut self) {}
@@ -360,18 +289,11 @@ impl HostIo for Io {
     }
 
     fn peers(&mut self, peers: Peers) {
-        let contacts = self.directory.follow(&peers);
-        self.moves.follow(&peers, self.directory.own_move());
-        self.transport.update(|table| {
-            table.set_peers(contacts.peers, contacts.removed);
-            table.set_replaced_addresses(contacts.replaces);
-            contacts.member_list.into_iter().for_each(|list| table.set_member_list(list));
-        });
-        contacts.unsaved.inspect(|addresses| addresses.save(&self.record).expect(DISK_WORKS));
+        self.endpoint.follow(&peers).expect(DISK_WORKS);
     }
 
     fn raise_boot_count(&mut self, boots: u32) {
-        self.transport.raise_boot_count(boots);
+        self.endpoint.raise_boot_count(boots);
     }
 
     fn incarnation_mismatch(&mut self, peer: NodeId, _: u64, _: u64) {

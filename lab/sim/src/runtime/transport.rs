@@ -1,6 +1,6 @@
 //! Dials, accepts and probes as `jangada_net::Transport` does, on the simulated network.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, IoSlice};
 use std::pin::pin;
@@ -10,21 +10,29 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::{join, join_all};
-use jangada::NodeId;
 use jangada::driver::PeerRejection;
 use jangada_net::handshake::{
-    self, Advertised, DialStart, Identity, PeerIdentity, PeerKey, Refusal, RefusalCode,
+    Advertised, DialStart, Identity, PeerIdentity, PeerKey, Refusal, RefusalCode,
 };
 use jangada_net::session::{HandshakeOutcome, Incoming, Outgoing, SendQueue};
 use jangada_net::{
     ConnectionClass, DownReason, MemberList, PeerAction, PeerMessage, PeerTable, Route, SendError,
     TransportConfig, TransportEvent, TransportLimits,
 };
-use jangada_ops::Runtime;
+use jangada_raft::NodeId;
 use tokio::sync::Notify;
 
-use super::executor::{SimClock, Spawner, Task, between, random, sleep, timeout};
+use super::executor::{Spawner, Task, between, now_us, sleep, timeout};
 use super::network::{Listener, Network, Service, Socket};
+
+/// What a transport reports.
+#[derive(Debug)]
+pub enum Notice {
+    /// An event for the member.
+    Event(TransportEvent),
+    /// The messages of a dialer on this machine are delivered from now on.
+    Heard(NodeId, PeerIdentity),
+}
 
 /// The connections of one member.
 pub(super) struct Transport {
@@ -33,10 +41,10 @@ pub(super) struct Transport {
     limits: TransportLimits,
     table: RefCell<PeerTable>,
     peers: RefCell<BTreeMap<NodeId, Connections>>,
-    began: Duration,
+    began_us: u64,
     spawner: Spawner,
     network: Rc<Network>,
-    report: Box<dyn Fn(TransportEvent)>,
+    report: Box<dyn Fn(Notice)>,
 }
 
 /// The connections with one peer, by class.
@@ -84,51 +92,55 @@ impl Connections {
 }
 
 impl Transport {
-    /// Starts a transport whose tasks belong to `spawner`. It accepts until the listeners are
-    /// dropped.
+    /// Starts a transport whose tasks belong to `spawner`.
     pub(super) fn start(
         config: &TransportConfig,
+        identity: Identity,
         (network, spawner): (&Rc<Network>, Spawner),
-        report: impl Fn(TransportEvent) + 'static,
-    ) -> (Rc<Transport>, [Rc<Listener>; 2]) {
-        let identity = Identity {
-            cluster: config.cluster,
-            member: config.member,
-            incarnation: config.incarnation,
-            boot_id: random(),
-            oldest: handshake::OLDEST_VERSION,
-            newest: handshake::NEWEST_VERSION,
-            level: config.level,
-            boots: config.boots,
-        };
+        report: impl Fn(Notice) + 'static,
+    ) -> Rc<Transport> {
         let transport = Rc::new(Transport {
             identity: Cell::new(identity),
             key: Arc::clone(&config.proof.as_ref().expect("members prove their keys").key),
             limits: config.limits.clone(),
             table: RefCell::new(PeerTable::new(config)),
             peers: RefCell::default(),
-            began: SimClock.now(),
+            began_us: now_us(),
             spawner,
             network: Rc::clone(network),
             report: Box::new(report),
         });
         spawner.spawn(Rc::clone(&transport).probe_addresses());
-        let (acceptor, source) = (Rc::clone(&transport), Rc::clone(&transport));
-        let peers = network.listen((spawner.machine, Service::Peer), move |socket| {
+        transport
+    }
+
+    /// Accepts connections at `address` until the result is dropped.
+    pub(super) fn listen(self: &Rc<Self>, address: &str) -> [Rc<Listener>; 2] {
+        let (acceptor, source, spawner) = (Rc::clone(self), Rc::clone(self), self.spawner);
+        let peers = self.network.listen(self.machine(), (address, Service::Peer), move |socket| {
             let acceptor = Rc::clone(&acceptor);
             spawner.spawn(async move {
                 acceptor.serve(Rc::new(socket)).await;
             });
         });
-        let lists = network.listen((spawner.machine, Service::MemberList), move |socket| {
+        let port = (address, Service::MemberList);
+        let lists = self.network.listen(self.machine(), port, move |socket| {
             let list = source.table.borrow().member_list_for(&[]);
             spawner.spawn(async move { list.into_iter().for_each(|it| socket.send(it.encode())) });
         });
-        (transport, [peers, lists])
+        [peers, lists]
+    }
+
+    fn machine(&self) -> NodeId {
+        NodeId(self.spawner.machine)
     }
 
     fn now(&self) -> Duration {
-        SimClock.now() - self.began
+        Duration::from_micros(now_us() - self.began_us)
+    }
+
+    pub(super) fn table(&self) -> Ref<'_, PeerTable> {
+        self.table.borrow()
     }
 
     /// Changes the table, and carries out what it asks for.
@@ -154,7 +166,7 @@ impl Transport {
                 PeerAction::KeepOnly(id, kept) => {
                     self.with(id, |peer| peer.hang_up(|boot_id| boot_id != kept));
                 }
-                PeerAction::Report(event) => (self.report)(event),
+                PeerAction::Report(event) => (self.report)(Notice::Event(event)),
             }
         }
         result
@@ -170,17 +182,24 @@ impl Transport {
         self.update(PeerTable::boot_count_raised);
     }
 
+    /// Succeeds if a message of this class would be sent now.
+    pub(super) fn check_open(&self, to: NodeId, class: ConnectionClass) -> Result<(), SendError> {
+        let is_open = self.with(to, |peer| peer.outgoing[class as usize].is_some());
+        is_open.ok_or(SendError::UnknownPeer)?.then_some(()).ok_or(SendError::NotConnected)
+    }
+
+    /// Encodes a message, and gives it to `send` with the socket of its class.
     pub(super) fn send(
         &self,
         to: NodeId,
-        route: Route,
-        message: &PeerMessage,
+        (route, message): (Route, &PeerMessage),
+        send: impl FnOnce(&Socket, Bytes),
     ) -> Result<(), SendError> {
         let send = |peer: &mut Connections| {
             let open = peer.outgoing[message.class() as usize].as_mut();
             let (socket, session) = open.ok_or(SendError::NotConnected)?;
             session.push_routed(route, message)?;
-            write(socket, session.queue_mut());
+            send(socket, drain(session.queue_mut()));
             Ok(())
         };
         self.with(to, send).unwrap_or(Err(SendError::UnknownPeer))
@@ -251,7 +270,9 @@ impl Transport {
             self.update(|table| table.attempt_failed(id, &address, is_misdirected));
             rejection = rejection.or(code.filter(|code| PeerRejection::of(*code).is_some()));
         }
-        rejection.inspect(|code| (self.report)(TransportEvent::Rejected { by: id, code: *code }));
+        if let Some(code) = rejection {
+            (self.report)(Notice::Event(TransportEvent::Rejected { by: id, code }));
+        }
         Err(reason)
     }
 
@@ -262,7 +283,7 @@ impl Transport {
         class: ConnectionClass,
         address: &str,
     ) -> Option<Result<(PeerIdentity, Socket, Outgoing), Refusal>> {
-        let socket = self.network.connect(self.spawner.machine, address, Service::Peer).await?;
+        let socket = self.network.connect(self.machine(), address, Service::Peer).await?;
         let (dial, own) = self.update(|table| (table.dial(id), table.advertised().clone()));
         let (dial, identity) = (dial?, self.identity.get());
         let bytes_max = self.limits.entries_bytes_max;
@@ -313,12 +334,14 @@ impl Transport {
         let (from, class) = (peer.member, peer.class as usize);
         let new = (Rc::clone(&socket), peer.boot_id);
         self.with(from, |peer| peer.incoming[class].replace(new))?.inspect(|(it, _)| it.hang_up());
+        (self.report)(Notice::Heard(socket.peer(), peer));
         self.update(|table| table.hear(&peer, advertised));
         while let Some(bytes) = socket.receive().await {
             session.buffer().extend_from_slice(&bytes);
             while let Some(frame) = session.next_message().expect("every message can be decoded") {
                 let message = frame.message.expect("every message is valid");
-                (self.report)(TransportEvent::Received { from, route: frame.route, message });
+                let received = TransportEvent::Received { from, route: frame.route, message };
+                (self.report)(Notice::Event(received));
             }
         }
         self.with(from, |peer| peer.incoming[class].take_if(|(it, _)| Rc::ptr_eq(it, &socket)));
@@ -390,7 +413,7 @@ impl Transport {
     }
 
     async fn probe(self: &Rc<Self>, address: &str) -> Option<()> {
-        let socket = self.network.connect(self.spawner.machine, address, Service::Peer).await?;
+        let socket = self.network.connect(self.machine(), address, Service::Peer).await?;
         let (own, class) = (self.identity.get(), ConnectionClass::Control);
         let mut session =
             Outgoing::dial(own, own.member, None, class, 0, 0, &Advertised::default())
@@ -406,15 +429,30 @@ impl Transport {
     }
 
     async fn fetch_list(self: &Rc<Self>, address: &str) -> Option<()> {
-        let socket = self.network.connect(self.spawner.machine, address, Service::MemberList);
-        let list = MemberList::decode(&socket.await?.receive().await?)?;
+        let list = fetch_member_list(&self.network, self.machine(), address).await?;
         self.update(|table| table.add_guests_from(list));
         Some(())
     }
 }
 
+/// Asks the member at `address` for its member list.
+pub(super) async fn fetch_member_list(
+    network: &Rc<Network>,
+    machine: NodeId,
+    address: &str,
+) -> Option<MemberList> {
+    let socket = network.connect(machine, address, Service::MemberList).await?;
+    MemberList::decode(&socket.receive().await?)
+}
+
 /// Sends all that is queued as one packet.
 fn write(socket: &Socket, queue: &mut SendQueue) {
+    if !queue.is_empty() {
+        socket.send(drain(queue));
+    }
+}
+
+fn drain(queue: &mut SendQueue) -> Bytes {
     let mut packet = BytesMut::with_capacity(queue.len());
     while !queue.is_empty() {
         let mut slices = [IoSlice::new(&[])];
@@ -423,7 +461,5 @@ fn write(socket: &Socket, queue: &mut SendQueue) {
         let written = slices[0].len();
         queue.advance(written);
     }
-    if !packet.is_empty() {
-        socket.send(Bytes::from(packet));
-    }
+    packet.freeze()
 }
