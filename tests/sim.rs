@@ -85,14 +85,3 @@ fn the_check_prints_its_bounds_and_that_everything_held() {
     assert_eq!(report["scopes"][0]["exhausted"], false, "{report}");
     assert_eq!(report["scopes"][0]["bounds"]["crashes"], "1", "{report}");
 }
-
-#[test]
-fn every_regression_seed_of_the_world_zookeeper_passes() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../sim-zookeeper/regressions");
-    for entry in std::fs::read_dir(folder).expect("the folder is there") {
-        let file = entry.expect("the folder can be listed").path();
-        let output = jangada(&["sim", "--replay", &file.to_string_lossy()]);
-        let printed = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success(), "{}:\n{printed}", file.display());
-    }
-}

@@ -3,7 +3,6 @@
 mod engine_corruption;
 mod gray_failures;
 mod operations;
-mod regressions;
 mod store;
 mod workload;
 mod worlds;

@@ -74,17 +74,7 @@ pub fn host_whose_snapshot_skips_a_split_gets_both_groups() -> Result<(), String
     run(&|world, old| {
         world.keep_down(C);
         let new = world.split(old)?;
-        let past_split = world.applied(A, old);
-        let is_purged = |world: &World| {
-            world.servers[A].status(old).is_some_and(|status| status.last_purged.index > past_split)
-        };
-        for _ in 0..WRITES_MAX {
-            if !is_purged(world) {
-                world.write(old, LEFT_KEY)?;
-                world.run_for(SECOND_US / 50)?;
-            }
-        }
-        world.expect(is_purged(world), "the split entry is purged")?;
+        world.purge_beyond(old, world.applied(A, old))?;
         world.bring_up(C);
         world.await_split(C, old)?;
         world.await_split(C, new)?;
@@ -217,6 +207,39 @@ pub fn host_on_an_older_image_recovers_groups_that_it_has_forgotten() -> Result<
         world.run_until("the host has learned that its disk is old", &|world| {
             world.journal.count_of("rollbacks noticed") > 0
         })
+    })
+}
+
+/// A follower proposes a command, and gets its entry only within a snapshot. The final check of a
+/// run must then ask again.
+pub fn command_that_a_snapshot_leaves_in_doubt_is_repeated_at_rest() -> Result<(), String> {
+    run(&|world, group| {
+        world.keep_down(C);
+        let last = world.applied(A, group);
+        world.purge_beyond(group, last)?;
+        world.bring_up(C);
+        world.run_until("the member runs", &|world| world.servers[C].status(group).is_some())?;
+        let write = Request::Write(world.put(LEFT_KEY));
+        let before = world.applied(A, group);
+        let answer = world.ask_at_rest(C, group, write)?;
+        world.expect(world.applied(C, group).0 == before.0 + 2, "there are two attempts")?;
+        world.expect(matches!(answer, Answer::Written(_)), "the second attempt succeeds")
+    })
+}
+
+/// A new group stops at two voters, and the second loses its data. No host can prevent that the
+/// group then has no quorum, so the checks must not ask for one.
+pub fn new_group_is_excused_if_one_of_its_two_voters_loses_its_disk() -> Result<(), String> {
+    run(&|world, _| {
+        world.take_image(E);
+        world.run_until("all peers know a later start", &|world| world.is_image_recognised(E))?;
+        world.await_hosts()?;
+        let pair = world.perform(D, |groups| groups.create(&[D, E]))?;
+        let grown = world.perform(D, |groups| groups.create(&[D, E, F]))?;
+        world.run_for(SECOND_US)?;
+        world.roll_back(E);
+        let excused = [pair, grown].map(|group| world.checker.is_excused(group));
+        world.expect(excused == [true, false], "only the group of two voters is excused")
     })
 }
 
@@ -367,6 +390,18 @@ impl World {
         let answer = self.ask(A, group, write);
         let answer = self.wait("a write", &answer)?;
         self.expect(matches!(answer, Answer::Written(_)), "the writes of a script succeed")
+    }
+
+    /// Writes until the leader no longer has the entry after `index`.
+    fn purge_beyond(&mut self, group: GroupId, index: Index) -> Result<(), Stopped> {
+        for _ in 0..WRITES_MAX {
+            if self.servers[A].status(group).is_some_and(|status| status.last_purged.index > index) {
+                return Ok(());
+            }
+            self.write(group, LEFT_KEY)?;
+            self.run_for(SECOND_US / 50)?;
+        }
+        self.expect(false, "the leader purges its log")
     }
 
     fn keep_down(&mut self, host: NodeId) {

@@ -277,7 +277,7 @@ impl World {
     /// Some seeds keep next to no entries for followers, so one that lags by a single sync may need
     /// a snapshot without any fault. That leaves its commands in doubt, and only then is the
     /// request made a second time.
-    fn ask_at_rest(
+    pub(crate) fn ask_at_rest(
         &mut self,
         host: NodeId,
         group: GroupId,

@@ -1,9 +1,5 @@
-//! The world `sharded`: a few seeds, the runs that once failed, and the scripted runs.
+//! The world `sharded`: a few seeds, and the scripted runs.
 
-use std::path::Path;
-
-use jangada_sim::run::explore::replay_with_timeline;
-use jangada_sim::run::regression::Regression;
 use jangada_sim::run::sweep::Next;
 use jangada_sim::{FaultPlan, Plan, Scenario, Seed, SweepOptions, sweep};
 use jangada_sim_sharded::{HAPPENED, ShardedScenario};
@@ -50,20 +46,6 @@ fn a_run_is_the_same_with_a_timeline_and_with_given_rates_and_hosts() {
     assert_eq!(run(drawn), run(given));
 }
 
-#[test]
-fn every_regression_seed_passes() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions");
-    for entry in std::fs::read_dir(folder).expect("the folder is there") {
-        let file = entry.expect("it can be listed").path();
-        let text = std::fs::read_to_string(&file).expect("it can be read");
-        let Regression { plan, .. } = text.parse().expect("it is a regression file");
-        if let Err(failure) = ShardedScenario.run(&plan) {
-            let report = replay_with_timeline(&ShardedScenario, &plan, &failure);
-            panic!("{}: {report}", file.display());
-        }
-    }
-}
-
 /// Makes a test of each function of [`jangada_sim_sharded::histories`].
 macro_rules! histories {
     ($($name:ident,)*) => { $(
@@ -86,5 +68,7 @@ histories! {
     member_that_missed_its_removal_goes_although_its_peers_are_gone,
     removed_member_does_not_block_its_successor_on_the_same_host,
     host_on_an_older_image_recovers_groups_that_it_has_forgotten,
+    command_that_a_snapshot_leaves_in_doubt_is_repeated_at_rest,
+    new_group_is_excused_if_one_of_its_two_voters_loses_its_disk,
     elections_are_the_same_with_and_without_the_fast_path,
 }

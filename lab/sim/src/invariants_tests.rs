@@ -297,3 +297,28 @@ fn digests_of_diverged_members_are_not_compared() {
     assert_eq!(violated(seen.check_hash(B, Index(1), 3)), "nothing");
     assert!(seen.is_the_hash(Index(1), 3) && !seen.is_the_hash(Index(1), 4));
 }
+
+#[test]
+fn no_guarantee_holds_once_a_member_leads_again_in_a_term_that_it_has_forgotten() {
+    let mut seen = Invariants::of(&[A, B, C]);
+    assert_eq!(stand(&mut seen, A, leader(2), 0, &[1]), "nothing");
+    seen.rolled_back(A);
+    assert_eq!(seen.led_by_copies(), None);
+    assert_eq!(stand(&mut seen, A, leader(2), 0, &[1]), "nothing");
+    assert_eq!(seen.led_by_copies(), Some(Term(2)));
+}
+
+/// The state machine has installed a snapshot, and the start completes the reset of the log.
+#[test]
+fn a_vote_in_flight_may_survive_a_crash_during_the_installation_of_a_snapshot() {
+    let mut seen = Invariants::new();
+    assert_eq!(stand(&mut seen, B, follower(1), 3, &[1, 1, 1]), "nothing");
+    seen.begin_write(A, batch(2, Some(B), 0, at(0, 0)));
+    let log = LogIdRange::of_term(at(3, 1), Term(1), Index(3));
+    let recover = |candidate| {
+        let hard_state = HardState { term: Term(2), vote: Some(candidate) };
+        violated(seen.clone().check_recovery(A, hard_state, &log))
+    };
+    assert_eq!(recover(B), "nothing");
+    assert_eq!(recover(C), "durability before acknowledgement");
+}

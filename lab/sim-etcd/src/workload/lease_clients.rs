@@ -85,12 +85,38 @@ pub struct LeaseClients {
     counts: BTreeMap<&'static str, u64>,
     finished_us: Option<u64>,
     checked_us: u64,
-    /// The leader with its term, and since when it is known.
-    leads: (Option<(NodeId, u64)>, u64),
-    /// The leader's applied index at the last check.
+    progress: Progress,
+}
+
+/// A leader that has applied an entry of its own term.
+#[derive(Clone, Copy, Debug)]
+struct Leader {
+    id: NodeId,
+    term: u64,
     applied: Index,
-    /// When a check last found that index unchanged although the leader's log held more.
-    stuck_us: u64,
+    last: Index,
+}
+
+/// Tells since when the cluster has been able to end leases.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The leader at the last check.
+    leader: Option<Leader>,
+    since_us: u64,
+}
+
+impl Progress {
+    /// Returns since when this leader has led and has committed what it appends. One whose majority
+    /// first needs a snapshot commits nothing meanwhile.
+    fn observe(&mut self, leader: Option<Leader>, now_us: u64) -> Option<u64> {
+        let before = std::mem::replace(&mut self.leader, leader);
+        let Leader { id, term, applied, last } = leader?;
+        let before = before.filter(|before| (before.id, before.term) == (id, term));
+        if before.is_none_or(|before| before.applied == applied && applied < last) {
+            self.since_us = now_us;
+        }
+        Some(self.since_us)
+    }
 }
 
 impl Default for LeaseClients {
@@ -104,9 +130,7 @@ impl Default for LeaseClients {
             counts: BTreeMap::new(),
             finished_us: None,
             checked_us: 0,
-            leads: (None, 0),
-            applied: Index(0),
-            stuck_us: 0,
+            progress: Progress::default(),
         }
     }
 }
@@ -533,25 +557,11 @@ impl LeaseClients {
             let leads = soft_state.role == RoleKind::Leader
                 && applied.term == soft_state.term
                 && status.quarantine.is_none();
-            leads.then_some((member, soft_state.term.0, applied.index, status.last))
+            let term = soft_state.term.0;
+            leads.then_some(Leader { id: member, term, applied: applied.index, last: status.last })
         });
-        // A leader whose majority first needs a snapshot commits nothing meanwhile.
-        if let Some((.., applied, last)) = leader
-            && self.applied == applied
-            && applied < last
-        {
-            self.stuck_us = now_us;
-        }
-        self.applied = leader.map_or(Index(0), |(.., applied, _)| applied);
-        let leader = leader.map(|(member, term, ..)| (member, term));
-        if self.leads.0 != leader {
-            self.leads = (leader, now_us);
-        }
-        if leader.is_none() {
-            return Ok(());
-        }
-        let since_us =
-            finished_us.max(self.leads.1).max(self.stuck_us).max(service.lessor_responded_us());
+        let Some(commits_since_us) = self.progress.observe(leader, now_us) else { return Ok(()) };
+        let since_us = finished_us.max(commits_since_us).max(service.lessor_responded_us());
         self.checker.calm(since_us, now_us)
     }
 
@@ -559,5 +569,24 @@ impl LeaseClients {
     #[must_use]
     pub fn are_done(&self) -> bool {
         self.asked.is_empty() && self.checker.are_gone(AWAITED_TTL_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leases_must_end_only_while_one_leader_commits() {
+        let leader = |term, applied, last| {
+            Some(Leader { id: NodeId(1), term, applied: Index(applied), last: Index(last) })
+        };
+        let mut progress = Progress::default();
+        assert_eq!(progress.observe(None, 10), None);
+        assert_eq!(progress.observe(leader(2, 5, 5), 20), Some(20));
+        assert_eq!(progress.observe(leader(2, 5, 5), 30), Some(20), "it has nothing to commit");
+        assert_eq!(progress.observe(leader(2, 5, 7), 40), Some(40), "it waits for its majority");
+        assert_eq!(progress.observe(leader(2, 6, 7), 50), Some(40));
+        assert_eq!(progress.observe(leader(3, 8, 8), 60), Some(60));
     }
 }

@@ -392,19 +392,19 @@ impl Watchers {
     pub fn told(
         &mut self,
         id: CallId,
-        told: StreamUpdate,
+        mut told: StreamUpdate,
         grammar: &mut Grammar,
         oracle: &mut Oracle,
     ) -> Result<(), Violation> {
         let Some(at) = self.place_of(id) else { return Ok(()) };
         let (last, time_ms) = (told.visible, told.time_ms);
-        for message in told.messages {
+        for message in told.messages.drain(..) {
             let view = MemberView { model: oracle.model(), last, time_ms };
             let news = self.checker.take(id, message, view)?;
             let revision = self.learn(at, news, grammar);
             oracle.saw(told.boot_id, revision);
         }
-        if let Some(ending) = told.ended {
+        if let Some(ending) = told.ended.take() {
             if let Ending::Refused(refusal) = &ending {
                 let error = ApiError::of_text(&refusal.text);
                 let view = MemberView { model: oracle.model(), last, time_ms };
@@ -413,13 +413,7 @@ impl Watchers {
                         self.places[at].needs_login = true;
                         self.checker.may_end(id, view)
                     }
-                    Some(ApiError::NoLeader | ApiError::NotSupportedForLearner) => true,
-                    Some(ApiError::Unhealthy | ApiError::Timeout) => true,
-                    Some(ApiError::Stopped) => told.is_removed,
-                    Some(ApiError::Corrupt) => told.is_faulty,
-                    // A restarted member cannot catch up for lack of space.
-                    Some(ApiError::TimeoutWaitingApplied) => told.is_full,
-                    _ => false,
+                    error => error.is_some_and(|error| told.explains(error)),
                 };
                 if !may {
                     return Err(Violation {

@@ -1,5 +1,5 @@
 //! A failing run as a file of `name = value` lines and `#` comments. `jangada sim --replay` runs
-//! it, and the tests run every file in `lab/sim-etcd/regressions/`.
+//! it.
 //!
 //! It contains the fault rates, so it keeps its meaning if seeds draw other rates later.
 

@@ -203,18 +203,8 @@ impl<A: Application> World<A> {
         }
         if self.should_inject(Fault::Paused) {
             self.counts.count(Fault::Paused);
-            let until = now_us + self.choices.between(PAUSE_US.0, PAUSE_US.1);
-            // A member that is already paused continues after the later of both times.
-            let until = until.max(self.nodes[&member].paused_until_us);
-            self.note(format_args!("{member} is paused until {until}"));
-            let seconds = until as f64 / 1e6;
-            self.record(Who::Member(member), format_args!("is paused until {seconds:.3} s"));
-            let node = self.nodes.get_mut(&member).expect("listed");
-            if node.paused_until_us < now_us {
-                node.paused_since_us = now_us;
-            }
-            node.paused_until_us = until;
-            self.transports.pause(now_us, member, until);
+            let lasts_us = self.choices.between(PAUSE_US.0, PAUSE_US.1);
+            self.pause(member, lasts_us);
         }
         if self.should_inject(Fault::ClockJumped) {
             self.counts.count(Fault::ClockJumped);
@@ -236,6 +226,21 @@ impl<A: Application> World<A> {
         if self.choices.below(4) == 0 {
             self.nodes[&member].disk.write_back(&mut self.choices);
         }
+    }
+
+    /// Lets a member's process stand still. If it already does, the later of both ends counts.
+    pub(super) fn pause(&mut self, member: NodeId, lasts_us: u64) {
+        let now_us = self.now_us();
+        let until = (now_us + lasts_us).max(self.nodes[&member].paused_until_us);
+        self.note(format_args!("{member} is paused until {until}"));
+        let seconds = until as f64 / 1e6;
+        self.record(Who::Member(member), format_args!("is paused until {seconds:.3} s"));
+        let node = self.nodes.get_mut(&member).expect("listed");
+        if node.paused_until_us < now_us {
+            node.paused_since_us = now_us;
+        }
+        node.paused_until_us = until;
+        self.transports.pause(now_us, member, until);
     }
 
     /// Plans disk errors, which count when they happen.

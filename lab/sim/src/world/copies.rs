@@ -101,16 +101,12 @@ impl<A: Application> World<A> {
 
     /// Draws whether a member's host is cloned, or its disk restored from an older image.
     pub(crate) fn inject_copy_faults(&mut self, member: NodeId) {
-        let now_us = self.now_us();
         let rolls_back = self.should_inject(Fault::DiskRolledBack);
         let clones = self.should_inject(Fault::MemberCloned);
         if self.injector.is_possible(Fault::DiskRolledBack)
             && self.choices.below(IMAGES_ONE_IN) == 0
         {
-            let has_diverged = self.has_diverged(member);
-            let node = self.nodes.get_mut(&member).expect("listed");
-            let disk = node.disk.durable_copy();
-            node.image = Some(Image { taken_us: now_us, disk, has_diverged });
+            self.take_image(member);
         }
         if rolls_back {
             self.roll_back(member);
@@ -120,8 +116,15 @@ impl<A: Application> World<A> {
         }
     }
 
+    /// Keeps what a member's disk holds durably, in place of any earlier image.
+    pub(super) fn take_image(&mut self, member: NodeId) {
+        let (taken_us, has_diverged) = (self.now_us(), self.has_diverged(member));
+        let node = self.nodes.get_mut(&member).expect("listed");
+        node.image = Some(Image { taken_us, disk: node.disk.durable_copy(), has_diverged });
+    }
+
     /// Restores a member's disk from its image, if a minority can bear that (copies invariant 1).
-    fn roll_back(&mut self, member: NodeId) {
+    pub(super) fn roll_back(&mut self, member: NodeId) {
         let node = &self.nodes[&member];
         if node.image.is_none() || node.refused || !self.may_corrupt(member) {
             return;
@@ -149,7 +152,7 @@ impl<A: Application> World<A> {
     }
 
     /// Starts a second host on a copy of a member's disk, and schedules its removal.
-    fn clone_machine(&mut self, member: NodeId) {
+    pub(super) fn clone_machine(&mut self, member: NodeId) {
         let node = &self.nodes[&member];
         let is_cloned = self.hosts_of(member).count() > 1;
         // A clone would also copy the corruption, which the ledger tracks for one member only.

@@ -29,7 +29,7 @@ use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
 /// The start of the store's panic message for an unreadable engine. The two texts must match.
-const UNREADABLE: &str = "the engine cannot be read while a command is applied";
+pub(super) const UNREADABLE: &str = "the engine cannot be read while a command is applied";
 
 /// The shortest stall: most of an election timeout.
 const STALL_US_MIN: u64 = 500_000;

@@ -541,3 +541,6 @@ impl<A: Application> World<A> {
         self.trace.note(format_args!("{now_us} {event}"));
     }
 }
+
+#[cfg(test)]
+mod tests;

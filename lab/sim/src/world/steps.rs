@@ -169,7 +169,7 @@ impl<A: Application> World<A> {
     /// `is_quarantined` says whether a quarantine began before this output. The member shows its
     /// state after all of them, and may have asked for a chunk just before it learned that it has
     /// diverged.
-    fn carry_out(
+    pub(super) fn carry_out(
         &mut self,
         member: NodeId,
         output: Output<Reply<A>>,

@@ -6,24 +6,23 @@ use jangada_raft::{LogId, Term};
 use prost::Message;
 
 use super::*;
+use crate::workload::users::Change;
 
 const MEMBER: NodeId = NodeId(2);
 const PROCESS: u64 = 7;
 const TERM: u64 = 3;
 
+#[derive(Default)]
 struct Bench {
     oracle: Oracle,
     calls: u64,
     sequence: u64,
     index: u64,
     quarantined: bool,
+    offloaded_since: Option<(Index, u64)>,
 }
 
 impl Bench {
-    fn new() -> Bench {
-        Bench { oracle: Oracle::new(), calls: 0, sequence: 0, index: 0, quarantined: false }
-    }
-
     fn ask(&mut self, request: Request) -> CallId {
         self.calls += 1;
         let id = CallId(self.calls);
@@ -70,7 +69,7 @@ impl Bench {
                 boot_id: PROCESS,
                 term: TERM,
                 applied,
-                offloaded_since: None,
+                offloaded_since: self.offloaded_since,
                 slices: false,
                 corrupted: false,
                 quarantined: self.quarantined,
@@ -133,7 +132,7 @@ fn caught(result: Result<impl std::fmt::Debug, Violation>, because: &str) {
 
 #[test]
 fn right_answers_pass() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     bench.put("a", "one");
     let id = bench.ask(get("a", false));
     let learned = bench.answer(id, get_answer(2, vec![kv("a", "one", 2)])).expect("it is right");
@@ -148,7 +147,7 @@ fn right_answers_pass() {
 
 #[test]
 fn a_wrong_revision_is_caught() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     let (id, proposal_id) = bench.propose(put("a", "one"));
     bench.apply(proposal_id).expect("it was asked for");
     caught(bench.answer(id, put_answer(3, None)), "the model has");
@@ -159,7 +158,7 @@ fn a_wrong_revision_is_caught() {
 
 #[test]
 fn a_missing_previous_version_is_caught() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     bench.put("a", "one");
     let (id, proposal_id) = bench.propose(put("a", "two"));
     bench.apply(proposal_id).expect("it was asked for");
@@ -175,7 +174,7 @@ fn wrong_contents_are_caught() {
         vec![KeyValue { version: 2, ..kv("a", "one", 2) }],
         vec![kv("a", "one", 2), kv("b", "one", 2)],
     ] {
-        let mut bench = Bench::new();
+        let mut bench = Bench::default();
         bench.put("a", "one");
         let id = bench.ask(get("a", true));
         caught(bench.answer(id, get_answer(2, wrong)), "the model has");
@@ -184,7 +183,7 @@ fn wrong_contents_are_caught() {
 
 #[test]
 fn a_stale_read_is_caught() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     bench.put("a", "one");
     let early = bench.ask(get("a", false));
     bench.put("b", "two");
@@ -213,7 +212,7 @@ fn a_stale_read_is_caught() {
 
 #[test]
 fn a_member_that_shows_an_older_state_is_caught() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     bench.put("a", "one");
     bench.put("b", "two");
     let id = bench.ask(get("b", true));
@@ -222,14 +221,14 @@ fn a_member_that_shows_an_older_state_is_caught() {
 
 #[test]
 fn a_lost_write_is_caught() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     let (id, _) = bench.propose(put("a", "one"));
     caught(bench.answer(id, put_answer(2, None)), "no member has applied it");
 }
 
 #[test]
 fn a_doubled_write_is_caught() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     let (_, proposal_id) = bench.propose(put("a", "one"));
     bench.apply(proposal_id).expect("it was asked for");
     caught(bench.apply(proposal_id), "without a request");
@@ -237,7 +236,7 @@ fn a_doubled_write_is_caught() {
 
 #[test]
 fn a_write_of_unknown_outcome_may_happen_late_or_never() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     let (lost, _) = bench.propose(put("a", "one"));
     let (late, proposal_id) = bench.propose(put("a", "two"));
     bench.oracle.gave_up(lost);
@@ -251,7 +250,7 @@ fn a_write_of_unknown_outcome_may_happen_late_or_never() {
 
 #[test]
 fn an_applied_command_that_was_rejected_is_caught() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     let (id, proposal_id) = bench.propose(put("a", "one"));
     bench.refuse(id, ApiError::NoLeader).expect("no leader was found");
     caught(bench.apply(proposal_id), "which was rejected");
@@ -262,7 +261,7 @@ fn an_applied_command_that_was_rejected_is_caught() {
 
 #[test]
 fn a_write_is_not_refused_early_without_a_reason() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     for error in [ApiError::PermissionDenied, ApiError::Stopped] {
         let (id, _) = bench.propose(put("a", "one"));
         caught(bench.refuse(id, error), "the model has None");
@@ -271,7 +270,7 @@ fn a_write_is_not_refused_early_without_a_reason() {
 
 #[test]
 fn only_a_quarantined_member_may_answer_corrupt() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     let (early, _) = bench.propose(put("a", "one"));
     caught(bench.refuse(early, ApiError::Corrupt), "the model has None");
     bench.quarantined = true;
@@ -282,7 +281,7 @@ fn only_a_quarantined_member_may_answer_corrupt() {
 
 #[test]
 fn a_write_ordered_before_an_acknowledged_one_is_caught() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     let (first, proposal_id) = bench.propose(put("a", "one"));
     bench.index = 5;
     bench.apply(proposal_id).expect("it was asked for");
@@ -294,7 +293,7 @@ fn a_write_ordered_before_an_acknowledged_one_is_caught() {
 
 #[test]
 fn a_refusal_without_a_reason_is_caught() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     bench.put("a", "one");
     let id = bench.ask(get("a", true));
     caught(bench.refuse(id, ApiError::Compacted), "the model has");
@@ -312,7 +311,7 @@ fn a_refusal_without_a_reason_is_caught() {
 /// The member checks for a leader before it checks the method (seed 1091 of the scenario `store`).
 #[test]
 fn an_unserved_method_that_requires_a_leader_may_fail_with_no_leader() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     for (demands_leader, error) in
         [(true, ApiError::NoLeader), (false, ApiError::NoLeader), (true, ApiError::Compacted)]
     {
@@ -330,7 +329,7 @@ fn another_members_answer_is_caught() {
     for (cluster_id, member_id, raft_term) in
         [(1, MEMBER.0, TERM), (CLUSTER_ID, 1, TERM), (CLUSTER_ID, MEMBER.0, TERM + 1)]
     {
-        let mut bench = Bench::new();
+        let mut bench = Bench::default();
         let id = bench.ask(get("a", true));
         let header = Some(pb::ResponseHeader { cluster_id, member_id, revision: 1, raft_term });
         let answer = pb::RangeResponse { header, ..pb::RangeResponse::default() };
@@ -340,7 +339,7 @@ fn another_members_answer_is_caught() {
 
 #[test]
 fn invalid_proposals_are_caught() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     let proposal_id = ProposalId { boot_id: PROCESS, sequence: 1 };
     for request in [get("a", false), put("", "one")] {
         let id = bench.ask(request);
@@ -350,7 +349,7 @@ fn invalid_proposals_are_caught() {
 
 #[test]
 fn unreachable_revisions_are_forgotten() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::default();
     for _ in 0..50 {
         let before = bench.oracle.model().now().revision;
         let (id, proposal_id) = bench.propose(Request::Put(pb::PutRequest {
@@ -372,4 +371,45 @@ fn unreachable_revisions_are_forgotten() {
     assert_eq!(bench.oracle.model().kept(), (50, 2));
     bench.oracle.forget(Index(51));
     assert_eq!(bench.oracle.model().kept(), (12, 1));
+}
+
+#[test]
+fn the_term_may_rise_while_another_thread_encodes_the_response_to_a_write() {
+    for (raft_term, is_right) in [(TERM, true), (TERM - 1, true), (TERM - 2, false)] {
+        let mut bench = Bench { offloaded_since: Some((Index(1), TERM - 1)), ..Bench::default() };
+        let (id, proposal_id) = bench.propose(put("a", "one"));
+        bench.apply(proposal_id).expect("it was asked for");
+        let header = header(2).map(|header| pb::ResponseHeader { raft_term, ..header });
+        let answer = pb::PutResponse { header, prev_kv: None }.encode_to_vec();
+        assert_eq!(bench.answer(id, answer).is_ok(), is_right, "term {raft_term}");
+    }
+}
+
+/// The read arrives at entry 0, which the model has dropped. It runs at entry 2, once the snapshot
+/// is there, and its response leaves at entry 3.
+#[test]
+fn a_read_may_wait_at_a_new_member_for_its_first_snapshot() {
+    let mut bench = Bench::default();
+    bench.put("a", "one");
+    bench.put("b", "two");
+    bench.oracle.forget(Index(2));
+    let id = bench.ask(get("a", true));
+    bench.put("c", "three");
+    bench.offloaded_since = Some((Index(0), TERM));
+    bench.answer(id, get_answer(3, vec![kv("a", "one", 2)])).expect("it is right");
+}
+
+#[test]
+fn only_a_large_anonymous_transaction_is_rejected_before_it_is_validated() {
+    let mut bench = Bench::default();
+    for change in Change::first() {
+        let (_, proposal_id) = bench.propose(Request::Auth(change));
+        bench.apply(proposal_id).expect("it was asked for");
+    }
+    for (bytes, is_right) in [(ANONYMOUS_TXN_BYTES_MAX, true), (1, false)] {
+        let without_key = pb::Compare { range_end: vec![b'z'; bytes].into(), ..Default::default() };
+        let txn = pb::TxnRequest { compare: vec![without_key], ..Default::default() };
+        let id = bench.ask(Request::Txn(txn));
+        assert_eq!(bench.refuse(id, ApiError::UserEmpty).is_ok(), is_right, "{bytes} bytes");
+    }
 }

@@ -14,6 +14,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::HeaderMap;
 use http_body::{Body, Frame};
 use jangada_etcd::StreamBody;
+use jangada_etcd::errors::ApiError;
 use jangada_etcd::methods::Method;
 use jangada_raft::{Index, NodeId};
 use jangada_sim::world::World;
@@ -337,6 +338,19 @@ impl Service {
 }
 
 impl StreamUpdate {
+    /// Whether the member's state explains that it has ended the stream with this error.
+    pub(crate) fn explains(&self, error: ApiError) -> bool {
+        match error {
+            ApiError::NoLeader | ApiError::NotSupportedForLearner => true,
+            ApiError::Unhealthy | ApiError::Timeout => true,
+            ApiError::Stopped => self.is_removed,
+            ApiError::Corrupt => self.is_faulty,
+            // A restarted member cannot catch up for lack of space.
+            ApiError::TimeoutWaitingApplied => self.is_full,
+            _ => false,
+        }
+    }
+
     pub(super) fn lost() -> StreamUpdate {
         StreamUpdate {
             messages: Vec::new(),
@@ -349,6 +363,19 @@ impl StreamUpdate {
             is_faulty: false,
             is_removed: false,
             is_full: false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_full_disk_explains_that_a_member_cannot_catch_up_for_a_watch() {
+        for is_full in [true, false] {
+            let update = StreamUpdate { is_full, ..StreamUpdate::lost() };
+            assert_eq!(update.explains(ApiError::TimeoutWaitingApplied), is_full);
         }
     }
 }
