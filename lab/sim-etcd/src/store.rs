@@ -264,7 +264,7 @@ impl Application for StoreApplication {
 
     /// Half of the clusters run with `--initial-cluster-state auto`.
     fn joining(&self, choices: &mut Choices) -> Option<Joining<KvMachine>> {
-        (choices.below(2) == 0).then_some(jangada_sim_joining::watch)
+        (choices.below(2) == 0).then(jangada_sim_joining::joining)
     }
 
     fn bounds(&self, machine: &KvMachine) -> Vec<Bound> {

@@ -13,7 +13,7 @@
 //! | `operator` | the operator's steps and mistakes |
 //! | `checks` | what must hold, and the mistakes that excuse a loss |
 //! | `report` | the log and the result of a run |
-//! | [`watch()`] | the part of joining that the servers of the other worlds run |
+//! | `watch` | visits, and the part of [`joining`] that the servers of the other worlds run |
 
 mod checks;
 mod clock;
@@ -29,7 +29,7 @@ mod world;
 
 use jangada_sim::{Failure, Held, Plan, Scenario};
 
-pub use crate::watch::watch;
+pub use crate::watch::joining;
 use crate::world::Kind;
 
 /// The table of a run's [`Counts`](jangada_sim::run::scenario::Counts) that says what the operator

@@ -1,22 +1,21 @@
-//! Visits on the simulated network, and the watch of a member that is not connected to all.
+//! Visits on the simulated network, and the part of joining that the other worlds run.
 
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use jangada::NodeId;
-use jangada::raw::{NodeMetrics, Options, StateMachine};
+use jangada::raw::{Handle, NodeMetrics, Options, StateMachine};
 use jangada_net::visit::{Credentials, Reception as _, Visits};
 use jangada_ops::joining::{
-    Declaration, Declared, Joiner, Journal, Policy, Reception, Site, Verdict,
+    self, Declaration, Declared, Holdings, Joiner, Journal, Policy, Reception, Site, Verdict,
 };
-use jangada_ops::{LocalMember, LocalMemberOptions, Startup};
-use jangada_sim::runtime::Dismissal;
+use jangada_ops::{Cluster, LocalMember, LocalMemberOptions, Startup};
 use jangada_sim::runtime::executor::{Spawner, first, sleep, timeout};
 use jangada_sim::runtime::network::{Listener, Network, Service};
-use jangada_sim::world::joining::{DeclaredServer, DeclaredServers, Server};
+use jangada_sim::runtime::{Arrival, Dismissal};
+use jangada_sim::world::joining::{DeclaredServer, DeclaredServers, Joining, Server, Task};
 
 use crate::clock::SimClock;
 use crate::ledger::{Ledger, LedgerApplication};
@@ -27,6 +26,12 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a server reads which servers are declared.
 pub(crate) const FILE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a leader looks for servers to admit.
+const ADMISSION_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a server without data waits. That is several times as long as a founding would take.
+const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Carries the visits of one process.
 #[derive(Clone)]
@@ -94,34 +99,36 @@ pub(crate) fn host<M: StateMachine>(
     LocalMember::new(options, application, SimClock)
 }
 
-/// The [`Joining`](jangada_sim::world::joining::Joining) of both servers in a
-/// [`World`](jangada_sim::World): the reception, the check at the start, and the watch. There they
-/// meet the faults of disks and state machines, and forced clusters.
+/// What both servers do in a [`World`](jangada_sim::World): the wait of a server without data, its
+/// admission, the check at the start, and the watch. There they meet the servers' state machines,
+/// failing disks and forced clusters. That world's operator promotes and removes the members.
 #[must_use]
-pub fn watch<M: StateMachine>(
-    server: Server<M>,
-) -> (Visits, Pin<Box<dyn Future<Output = Dismissal>>>) {
-    let Server { cluster, handle, options, address, declared, network, spawner } = server;
-    let name = Kind::Declared.name(handle.status().id.0);
-    let reception = Arc::new(Reception::new(name, Policy::default(), Journal::default(), SimClock));
-    reception.declare(declaration_of(&declared));
-    let site = SimSite { network, spawner };
-    let listener = site.receive_visits(&address, &reception);
-    let joiner = Joiner::new(Arc::clone(&reception), site, SimClock);
-    spawner.spawn(async move {
-        let _listener = listener;
-        loop {
-            sleep(FILE_INTERVAL).await;
-            reception.declare(declaration_of(&declared));
+pub fn joining<M: StateMachine>() -> Joining<M> {
+    Joining { wait, watch }
+}
+
+fn wait(server: Server) -> Task<Arrival> {
+    let joiner = open_reception(&server);
+    Box::pin(async move {
+        let arrival = timeout(PATIENCE, joiner.wait(Holdings::default)).await;
+        match arrival.transpose().expect("the simulator has random numbers") {
+            Some(joining::Arrival::Admitted(admission)) => Arrival::Admitted(admission.members),
+            Some(joining::Arrival::Founds(_)) => Arrival::Founds,
+            None => Arrival::TimedOut,
         }
-    });
+    })
+}
+
+fn watch<M: StateMachine>(server: Server, handle: Handle<M>) -> (Visits, Task<Dismissal>) {
+    let joiner = open_reception(&server);
     // No name is published in this ledger, so the members are known by their addresses.
     let application = LedgerApplication { ledger: Ledger::default(), handle, kind: Kind::Declared };
-    let (member, visits) = (host(&joiner, cluster, application, options), visits_of(&joiner));
+    let member = host(&joiner, server.cluster, application, server.options);
+    let visits = visits_of(&joiner);
     let watch = async move {
         let checked = async {
             match joiner.check_start(&member).await {
-                Ok(()) => std::future::pending().await,
+                Ok(()) => first(refuse_calls(&member), admit(&joiner, &member, &server)).await,
                 Err(verdict) => verdict,
             }
         };
@@ -133,12 +140,72 @@ pub fn watch<M: StateMachine>(
     (visits, Box::pin(watch))
 }
 
+/// Admits the declared servers that are no members yet, whenever this member leads.
+async fn admit<M: StateMachine, T>(
+    joiner: &Joiner<SimSite, SimClock>,
+    member: &LocalMember<LedgerApplication<M>, SimClock>,
+    server: &Server,
+) -> T {
+    loop {
+        sleep(ADMISSION_INTERVAL).await;
+        if member.leads_in().is_some() {
+            let members = member.members();
+            let is_missing = |(id, server): &(&NodeId, &DeclaredServer)| {
+                server.is_to_be_admitted && members.iter().all(|member| member.id != id.0)
+            };
+            let missing: Vec<_> =
+                server.declared.borrow().iter().filter(is_missing).map(declare).collect();
+            joiner.admit(member, &members, &missing, "").await;
+        }
+    }
+}
+
+/// A change of the members asks the leader for its connections. Only a leader makes one here, and
+/// if its call is refused, it takes its own.
+async fn refuse_calls<M: StateMachine, T>(
+    member: &LocalMember<LedgerApplication<M>, SimClock>,
+) -> T {
+    let mut calls = member.handle().leader_calls();
+    while let Some(call) = calls.next().await {
+        member.handle().respond(call.from, None);
+    }
+    std::future::pending().await
+}
+
+/// Answers visits, and follows the declaration, until the process ends.
+fn open_reception(server: &Server) -> Joiner<SimSite, SimClock> {
+    let policy = Policy {
+        // Few connections last long enough in these runs to count as healthy.
+        is_strict: false,
+        member_id: |server, _| server.name.parse().expect("a server is named after its member"),
+        ..Policy::default()
+    };
+    let name = server.id.0.to_string();
+    let reception = Arc::new(Reception::new(name, policy, Journal::default(), SimClock));
+    let declared = Rc::clone(&server.declared);
+    reception.declare(declaration_of(&declared));
+    let site = SimSite { network: Rc::clone(&server.network), spawner: server.spawner };
+    let listener = site.receive_visits(&server.address, &reception);
+    let joiner = Joiner::new(Arc::clone(&reception), site, SimClock);
+    server.spawner.spawn(async move {
+        let _listener = listener;
+        loop {
+            sleep(FILE_INTERVAL).await;
+            reception.declare(declaration_of(&declared));
+        }
+    });
+    joiner
+}
+
 fn declaration_of(servers: &DeclaredServers) -> Declaration {
-    let declare = |(id, server): (&NodeId, &DeclaredServer)| Declared {
-        name: Kind::Declared.name(id.0),
+    Declaration(servers.borrow().iter().map(declare).collect())
+}
+
+fn declare((id, server): (&NodeId, &DeclaredServer)) -> Declared {
+    Declared {
+        name: id.0.to_string(),
         peer_urls: vec![server.address.clone()],
         is_observer: !server.is_voter,
         ..Declared::default()
-    };
-    Declaration(servers.borrow().iter().map(declare).collect())
+    }
 }

@@ -395,7 +395,8 @@ impl World {
     /// Writes until the leader no longer has the entry after `index`.
     fn purge_beyond(&mut self, group: GroupId, index: Index) -> Result<(), Stopped> {
         for _ in 0..WRITES_MAX {
-            if self.servers[A].status(group).is_some_and(|status| status.last_purged.index > index) {
+            if self.servers[A].status(group).is_some_and(|status| status.last_purged.index > index)
+            {
                 return Ok(());
             }
             self.write(group, LEFT_KEY)?;

@@ -9,6 +9,7 @@
 //! | `setup` | what a seed decides before a run: hosts, threads, limits and fault rates |
 //! | `world` | the queue of events, which alone changes the world |
 //! | `process`, `threads`, `background`, `network` | what a runtime does for a host |
+//! | `joining` | a host that joins during the run |
 //! | `machine` | the state machine of a range, which reports what it applies |
 //! | `executor`, `clients`, `operator` | requests and operations, as futures of the real handles |
 //! | `chaos` | faults |
@@ -23,6 +24,7 @@ mod chaos;
 mod checker;
 mod clients;
 mod executor;
+mod joining;
 mod journal;
 mod machine;
 mod network;

@@ -15,25 +15,34 @@ use crate::journal::Subject;
 use crate::world::World;
 
 impl World {
-    /// What the flags of a host say about its peers: all hosts, none of which joins or leaves.
+    /// What a host is told about its peers: the founders, or the list with which it has joined.
     pub(crate) fn peer_settings(&self, host: NodeId) -> PeerSettings {
         let member = |id| MemberAddress { id, addresses: vec![address_of(id)] };
-        PeerSettings {
+        let founder = PeerSettings {
             listens_at: Some(address_of(host)),
-            members: self.servers.ids().into_iter().map(member).collect(),
+            members: self.founders().map(member).collect(),
             initial_cluster_state: InitialClusterState::Bootstrap,
             seeds: Vec::new(),
             key: self.servers[host].key.clone(),
             peer_keys: std::collections::BTreeMap::new(),
             wire: NEWEST_VERSION,
             limits: Transports::limits(),
+        };
+        let Some(list) = &self.servers[host].member_list else { return founder };
+        PeerSettings {
+            members: list.members.iter().map(|listed| member(listed.id)).collect(),
+            initial_cluster_state: InitialClusterState::Join,
+            peer_keys: list.keys.clone(),
+            ..founder
         }
     }
 
-    /// Applies the root member's list of peers. No address changes here, so nothing is saved.
+    /// Applies the root member's list of peers.
     pub(crate) fn update_peers(&mut self, host: NodeId, peers: &Peers) {
         let saved = self.transports.at(self.now_us(), host, |endpoint| endpoint.follow(peers));
-        saved.expect("no host moves");
+        if !self.servers[host].is_full() && !self.servers[host].has_dead_disk() {
+            saved.expect("only a fault keeps a host from saving its addresses");
+        }
     }
 
     pub(crate) fn partition(&mut self, topology: &Topology) {
@@ -63,6 +72,8 @@ impl World {
         let faults = MessageFaults { choices, injector, counts };
         let sent = transports.send(queue.now_us(), (from, to), (route, message), faults);
         let invariant = match sent {
+            // A host whose root member lags does not know the new host yet.
+            Err(SendError::UnknownPeer) if to != from && self.is_new(to) => return sent,
             Err(SendError::UnknownPeer) => "messages go to other hosts",
             Err(SendError::Message(_)) => "every message can be encoded",
             _ => return sent,
@@ -76,6 +87,10 @@ impl World {
     pub(crate) fn run_transports(&mut self) {
         self.transports.run(self.now_us());
         while let Some((host, news)) = self.transports.take_news() {
+            if let News::Listed(list) = news {
+                self.take_member_list(host, list);
+                continue;
+            }
             let News::Notice(Notice::Event(event)) = news else { continue };
             self.journal.chain(host.0);
             match &event {

@@ -12,8 +12,8 @@ use jangada::host::{Factory, GroupsStart, Host, Mailbox, SharedHost, StartedHost
 use jangada::raw::{self, Versions};
 use jangada::replica::Replica;
 use jangada::{GroupId, Groups, Handle, IntoReplica, NodeId};
+use jangada_net::MemberList;
 use jangada_net::handshake::PeerKey;
-use jangada_raft::Configuration;
 use jangada_sharded::agent::Agent;
 use jangada_sharded::directory::Directory;
 use jangada_sim::panics;
@@ -57,6 +57,8 @@ pub(crate) struct Server {
     /// of the log's directory cannot hide a sync that is missing here.
     pub(crate) groups_disk: SimDisk,
     pub(crate) key: Arc<PeerKey>,
+    /// The list with which it has joined, unless it is a founder.
+    pub(crate) member_list: Option<MemberList>,
     pub(crate) clocks: Clocks,
     /// Counts the ended processes, so that events for an earlier one are dropped.
     pub(crate) boot: u64,
@@ -107,6 +109,7 @@ impl Server {
             log_disk: SimDisk::new(),
             groups_disk: SimDisk::new(),
             key: Arc::new(PeerKey::generate()),
+            member_list: None,
             clocks: Clocks::default(),
             boot: 0,
             process: None,
@@ -163,6 +166,9 @@ impl World {
         let server = &self.servers[host];
         if server.process.is_some() || server.stays_down {
             return;
+        }
+        if self.has_yet_to_join(host) {
+            return self.ask_for_member_list(host);
         }
         let flipped = self.flip_bit(host);
         let error = match self.open(host) {
@@ -311,12 +317,7 @@ impl World {
         let group = GroupId::ROOT.0;
         Settings {
             identity: Identity { cluster: CLUSTER, member: host.0, incarnation, group },
-            // The members of the root group never change here.
-            first: Configuration {
-                addresses: self.servers.iter().map(|it| (it.id, vec![address_of(it.id)])).collect(),
-                learners: (setup.root_voters + 1..=setup.hosts).map(NodeId).collect(),
-                ..Configuration::of_voters((1..=setup.root_voters).map(NodeId))
-            },
+            first: self.first_configuration(host),
             addresses: vec![address_of(host)],
             forces_new_cluster: false,
             log: jangada_wal::Options {

@@ -73,6 +73,8 @@ pub(crate) struct Setup {
     pub(crate) hosts: u64,
     /// The hosts up to this ID vote in the root group. The others are its learners.
     pub(crate) root_voters: u64,
+    /// Whether the last host joins during the run, unless it votes.
+    pub(crate) grows: bool,
     pub(crate) event_threads: usize,
     pub(crate) has_fast_path: bool,
     pub(crate) balances_leaders: bool,
@@ -111,6 +113,7 @@ impl Setup {
             log_bytes_max: segment_bytes * choices.between(4, 6),
             clients: plan.clients.unwrap_or(CLIENTS),
             value_bytes: *choices.pick(&[20, 20, 700]),
+            grows: choices.below(2) == 0,
         }
     }
 
@@ -119,6 +122,7 @@ impl Setup {
         let plan = Plan { members: 6, faults: FaultPlan::none(), ..Plan::default() };
         Setup {
             root_voters: 5,
+            grows: false,
             event_threads: 1,
             has_fast_path: true,
             balances_leaders: false,
@@ -127,6 +131,11 @@ impl Setup {
             value_bytes: 20,
             ..Setup::of(&plan)
         }
+    }
+
+    /// The hosts up to this ID found the cluster.
+    pub(crate) fn founders(&self) -> u64 {
+        (self.hosts - u64::from(self.grows)).max(self.root_voters)
     }
 
     /// The balancer's settings: a range is split once it has four keys, and rounds are short.
@@ -148,9 +157,10 @@ impl fmt::Display for Setup {
         let on_off = |is_on: bool| if is_on { "on" } else { "off" };
         write!(
             f,
-            "{} hosts, {} root voters, {} event threads, fast path {}, leader balancing {}, \
-             machines {:?}, segments of {} bytes, log limit {}",
+            "{} hosts, {} founders, {} root voters, {} event threads, fast path {}, leader \
+             balancing {}, machines {:?}, segments of {} bytes, log limit {}",
             self.hosts,
+            self.founders(),
             self.root_voters,
             self.event_threads,
             on_off(self.has_fast_path),

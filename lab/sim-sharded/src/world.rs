@@ -22,6 +22,7 @@ use crate::chaos::Damage;
 use crate::checker::Checker;
 use crate::clients::{Clients, Request};
 use crate::executor::{Executor, Slot};
+use crate::joining::ADD_US;
 use crate::journal::Journal;
 use crate::machine::Applied;
 use crate::process::Server;
@@ -65,6 +66,8 @@ pub(crate) enum Event {
     },
     /// The operator begins an operation.
     Operate,
+    /// The operator adds the host that is no founder.
+    AddHost,
     /// The operator splits a group that it has just begun to move.
     Split {
         host: NodeId,
@@ -200,6 +203,7 @@ impl World {
         self.has_agents = true;
         self.queue.push(0, Event::Request);
         self.queue.push(0, Event::Operate);
+        self.schedule(ADD_US, Event::AddHost);
     }
 
     pub(crate) fn run_for(&mut self, duration_us: u64) -> Result<(), Stopped> {
@@ -275,6 +279,7 @@ impl World {
             Event::Request => self.begin_random_request(),
             Event::Redirected { host, request, hops } => self.route(host, request, hops),
             Event::Operate => self.operate(),
+            Event::AddHost => self.add_host(),
             Event::Split { host, group } => self.split_anywhere(host, group),
         }
     }

@@ -27,6 +27,7 @@ fn groups_split_and_move_safely_while_hosts_crash() {
         "rewrites",
         "actions of the balancer",
         "groups created by the operator",
+        "hosts joined",
         "crashes",
         "crashes after a step of a split or removal",
     ] {

@@ -2,8 +2,8 @@
 //!
 //! The tree, the sessions, the pipelines, the watches and the countdown are the shipped code. This
 //! crate takes the place of the sockets and the tasks (`driver.rs`), and has clients that check
-//! what ZooKeeper promises them (`client.rs`). Its members also visit each other, as they do
-//! in the world `ensemble`, which has the founding and the admissions.
+//! what ZooKeeper promises them (`client.rs`). Its members also visit each other, and admit servers
+//! without data. The world `ensemble` has the founding and `reconfig`.
 
 mod client;
 mod driver;
@@ -77,7 +77,7 @@ impl Application for Tree {
     }
 
     fn joining(&self, _: &mut Choices) -> Option<Joining<Machine>> {
-        Some(jangada_sim_joining::watch)
+        Some(jangada_sim_joining::joining())
     }
 
     fn work(&self, (): &mut (), _: u64) -> io::Result<Option<u64>> {

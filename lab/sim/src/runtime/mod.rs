@@ -31,4 +31,4 @@ pub use log_thread::{LogThread, Turn};
 pub use start::{Found, Recovery, Settings, recover};
 pub(crate) use start::{open_log, open_record};
 pub use transport::Notice;
-pub use transports::{Dismissal, News, Transports};
+pub use transports::{Arrival, Dismissal, News, Transports};

@@ -4,8 +4,8 @@
 //! judges one. It can do neither during a step, which borrows the host. So a step only collects its
 //! [`Output`]s, and the world carries them out afterwards, in order.
 //!
-//! The world submits its clients' requests as events, and intercepts their responses. Only the
-//! queries of a state machine on a worker go through the member's handle.
+//! The world submits its clients' requests as events, and intercepts their responses. Only joining,
+//! and the queries of a state machine on a worker, go through the member's handle.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -15,10 +15,12 @@ use std::task::{Context, Poll, Waker};
 
 use jangada::driver::{
     Effect, Event, GroupId, Job, LogBatch, LogRequest, Member, Now, Peers, Place, ReadBatch,
-    RecoveryReport, Response, SnapshotWork, StateJob,
+    RecoveryReport, RequestId, Response, SnapshotWork, StateJob,
 };
 use jangada::host::{Host, HostEvent, HostIo, Mailbox, Readiness, StartedHost};
-use jangada::raw::{Handle, Placement, Quarantine, Read, StateMachine, StepResult};
+use jangada::raw::{
+    Handle, LeaderCall, LeaderCaller, Placement, Quarantine, Read, StateMachine, StepResult,
+};
 use jangada::{ReadError, ReadLevel};
 use jangada_net::{ConnectionClass, PeerMessage, Route, SendError};
 use jangada_raft::{Configuration, Index, LogId, NodeId, RoleKind};
@@ -27,8 +29,8 @@ use super::{ExitReason, LogThread};
 use crate::disk::DiskHandle;
 use crate::panics::{Panic, caught};
 
-/// Added to the numbers of the world's reads, to tell them from those of the handle.
-const WORLD_BATCHES: u64 = 1 << 62;
+/// Added to the numbers of the world's reads and requests, to tell them from those of the handle.
+const WORLD_NUMBERS: u64 = 1 << 62;
 
 const HOST_IS_OPEN: &str = "a simulated process ends without closing its host";
 
@@ -121,15 +123,18 @@ impl<M: StateMachine> Process<M> {
     }
 
     /// Adds an event of the network or of a client to the inbox.
-    pub(crate) fn push(&mut self, event: Event) {
-        let own = |ReadBatch(batch)| ReadBatch(WORLD_BATCHES + batch);
+    pub(crate) fn push(&mut self, mut event: Event) {
+        if let Event::Read(ReadBatch(number))
+        | Event::ReadAtLeast { batch: ReadBatch(number), .. }
+        | Event::CallLeader { request_id: RequestId(number), .. }
+        | Event::RespondToCall { to: LeaderCaller::Own(RequestId(number)), .. }
+        | Event::ChangeMembers { request_id: RequestId(number), .. } = &mut event
+        {
+            *number += WORLD_NUMBERS;
+        }
         self.inbox.push(match event {
             Event::Received { from, message } => {
                 HostEvent::Received { from, route: Route::root(GroupId::ROOT.0), message }
-            }
-            Event::Read(batch) => HostEvent::Root(Event::Read(own(batch))),
-            Event::ReadAtLeast { batch, index } => {
-                HostEvent::Root(Event::ReadAtLeast { batch: own(batch), index })
             }
             event => HostEvent::Root(event),
         });
@@ -293,9 +298,17 @@ impl<M: StateMachine> HostIo for Collector<'_, M> {
     fn intercept_response(&mut self, response: &mut dyn Any) {
         let response: &mut Option<Response<M::Reply>> =
             response.downcast_mut().expect(ONLY_THE_ROOT);
-        if let Some(Response::Read { batch, .. }) = response {
-            let Some(own) = batch.0.checked_sub(WORLD_BATCHES) else { return };
-            *batch = ReadBatch(own);
+        if let Some(
+            Response::Read { batch: ReadBatch(number), .. }
+            | Response::LeaderCalled(LeaderCall {
+                from: LeaderCaller::Own(RequestId(number)), ..
+            })
+            | Response::LeaderResponded { request_id: RequestId(number), .. }
+            | Response::Change { request_id: RequestId(number), .. },
+        ) = response
+        {
+            let Some(own) = number.checked_sub(WORLD_NUMBERS) else { return };
+            *number = own;
         }
         self.outputs.extend(response.take().map(Output::Response));
     }

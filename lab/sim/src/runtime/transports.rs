@@ -38,10 +38,23 @@ pub enum News {
     Notice(Notice),
     /// The list in which a new server has found itself; `None` if no member has listed it.
     Listed(Option<MemberList>),
+    /// A server without data has ended its wait.
+    Arrived(Arrival),
     /// A server's watch has run, and may have given its member something to do.
     Polled,
     /// That watch has ended.
     Dismissed(Dismissal),
+}
+
+/// How the wait of a server without data has ended.
+#[derive(Debug)]
+pub enum Arrival {
+    /// A leader has admitted it to these members.
+    Admitted(MemberList),
+    /// It has decided to found a cluster.
+    Founds,
+    /// Its operator has lost patience.
+    TimedOut,
 }
 
 /// Why a server stops its member after a visit.
@@ -110,26 +123,38 @@ impl Transports {
     /// Asks the `seeds` in turn whether they list the new `member` at `address`. The result is
     /// [`News::Listed`].
     pub fn ask(&mut self, now_us: u64, member: NodeId, address: String, seeds: Vec<String>) {
-        let (network, news) = (Rc::clone(&self.network), Rc::clone(&self.news));
-        let asking = async move {
+        let network = Rc::clone(&self.network);
+        self.prepare(now_us, member, |_| async move {
             for seed in seeds {
                 let list = timeout(LIST_TIMEOUT, fetch_member_list(&network, member, &seed)).await;
-                let list =
-                    list.flatten().map(|it| it.for_requester(std::slice::from_ref(&address)));
+                let own = std::slice::from_ref(&address);
+                let list = list.flatten().map(|list| list.for_requester(own));
                 if list.as_ref().is_some_and(|list| list.member == Some(member)) {
-                    return list;
+                    return News::Listed(list);
                 }
             }
             sleep(LIST_PAUSE).await;
-            None
-        };
+            News::Listed(None)
+        });
+    }
+
+    /// Runs the task that `start` returns on a server that has no member yet, in place of any
+    /// earlier one.
+    pub(crate) fn prepare<F: Future<Output = News> + 'static>(
+        &mut self,
+        now_us: u64,
+        machine: NodeId,
+        start: impl FnOnce(Spawner) -> F,
+    ) {
+        let news = Rc::clone(&self.news);
         self.executor.enter(now_us, || {
-            let scope = Scope::on(member.0);
+            let scope = Scope::on(machine.0);
+            let task = start(scope.spawner());
             scope.spawn(async move {
-                let list = asking.await;
-                news.borrow_mut().push_back((member, News::Listed(list)));
+                let outcome = task.await;
+                news.borrow_mut().push_back((machine, outcome));
             });
-            self.tasks.insert(member, scope);
+            self.tasks.insert(machine, scope);
         });
     }
 

@@ -50,6 +50,7 @@ impl<A: Application> World<A> {
                 News::Notice(Notice::Heard(from, peer)) => {
                     self.check_heard(machine, from, &peer)?
                 }
+                News::Arrived(arrival) => self.arrive(machine, arrival)?,
                 News::Polled => self.wake(machine),
                 News::Dismissed(why) => self.dismiss(machine, why)?,
                 News::Listed(list) => self.take_member_list(machine, list),
@@ -106,10 +107,10 @@ impl<A: Application> World<A> {
     }
 
     /// Starts a new server with the members and keys that it was told, or lets it ask again.
-    fn take_member_list(&mut self, member: NodeId, list: Option<MemberList>) {
+    pub(super) fn take_member_list(&mut self, member: NodeId, list: Option<MemberList>) {
         if let Some(MemberList { members, keys, .. }) = list {
             self.note(format_args!("{member} finds itself among {members:?}"));
-            self.record(Who::Member(member), format_args!("has fetched the member list"));
+            self.record(Who::Member(member), format_args!("has received the member list"));
             let node = self.nodes.get_mut(&member).expect("there is such a member");
             node.given = members.into_iter().map(|it| (it.id, it.addresses.concat())).collect();
             (node.origin, node.peer_keys) = (MemberOrigin::Joins, keys);

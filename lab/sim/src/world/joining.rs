@@ -1,9 +1,11 @@
-//! Servers that declare their members, and visit those to which they are not connected.
+//! Servers that declare their members, visit those to which they are not connected, and admit
+//! those without data.
 //!
-//! The library has no such part, so an [`Application`] brings that of its server. The operator keeps
-//! the declaration of all servers up to date.
+//! The library has no such part, so an [`Application`] brings that of its server. The operator
+//! keeps the declaration of all servers up to date.
 //!
-//! Invariant: a visit stops a member only if it was removed, or if it runs on a copied disk.
+//! 1. A visit stops a member only if it was removed, or if it runs on a copied disk.
+//! 2. A server without data founds no cluster, whatever has happened to the members.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,16 +19,27 @@ use jangada_raft::NodeId;
 
 use crate::application::{Application, Witness};
 use crate::invariants::{Violation, require};
-use crate::runtime::Dismissal;
 use crate::runtime::executor::Spawner;
 use crate::runtime::network::Network;
-use crate::world::node::CLUSTER;
+use crate::runtime::{Arrival, Dismissal, News};
+use crate::world::node::{CLUSTER, MemberOrigin};
 use crate::world::timeline::Who;
 use crate::world::{Death, World};
 
-/// Starts a server's part in joining. Returns what answers its visitors, and a task that completes
-/// if the member must stop.
-pub type Joining<M> = fn(Server<M>) -> (Visits, Pin<Box<dyn Future<Output = Dismissal>>>);
+/// A task of a server, which the runtime's executor polls.
+pub type Task<T> = Pin<Box<dyn Future<Output = T>>>;
+
+/// A server's part in joining.
+#[derive(Debug)]
+pub struct Joining<M: StateMachine> {
+    /// Waits as a server without data.
+    pub wait: fn(Server) -> Task<Arrival>,
+    /// Starts the watch of a member that has just been opened.
+    pub watch: Watch<M>,
+}
+
+/// Returns what answers a member's visitors, and a task that completes if the member must stop.
+pub type Watch<M> = fn(Server, Handle<Witness<M>>) -> (Visits, Task<Dismissal>);
 
 /// The declared servers, which change while a process runs.
 pub type DeclaredServers = Rc<RefCell<BTreeMap<NodeId, DeclaredServer>>>;
@@ -38,14 +51,17 @@ pub struct DeclaredServer {
     pub address: String,
     /// Whether it is meant to vote.
     pub is_voter: bool,
+    /// Whether the operator leaves it to the leader to add it.
+    pub is_to_be_admitted: bool,
 }
 
-/// A process whose member has just been opened.
-pub struct Server<M: StateMachine> {
+/// A server's process.
+#[derive(Debug)]
+pub struct Server {
     /// The ID of its cluster.
     pub cluster: u64,
-    /// Its member.
-    pub handle: Handle<Witness<M>>,
+    /// The ID that its member has, or is to get.
+    pub id: NodeId,
     /// The member's limits and intervals.
     pub options: Options,
     /// Where it listens.
@@ -58,12 +74,6 @@ pub struct Server<M: StateMachine> {
     pub spawner: Spawner,
 }
 
-impl<M: StateMachine> std::fmt::Debug for Server<M> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Server").field("address", &self.address).finish_non_exhaustive()
-    }
-}
-
 impl<A: Application> World<A> {
     /// Declares the present servers. Those vote that do so in the newest configuration.
     pub(super) fn declare_servers(&self) {
@@ -73,27 +83,62 @@ impl<A: Application> World<A> {
         let listed = self.invariants.configuration();
         let declare = |(id, address)| {
             let is_voter = listed.is_none_or(|listed| listed.voters.contains(&id));
-            (id, DeclaredServer { address, is_voter })
+            let is_to_be_admitted = self.nodes[&id].origin == MemberOrigin::Waits;
+            (id, DeclaredServer { address, is_voter, is_to_be_admitted })
         };
         self.declared.replace(self.addresses().into_iter().map(declare).collect());
     }
 
     /// Starts the part that a new process has in joining, if it has one.
     pub(super) fn start_joining(&mut self, machine: NodeId) -> Option<Visits> {
-        let joining = self.joining?;
+        let watch = self.joining.as_ref()?.watch;
+        let handle = self.running(machine).process.handle().clone();
+        let server = self.server_on(machine);
+        Some(self.transports.watch(self.now_us(), machine, |tasks| watch(server(tasks), handle)))
+    }
+
+    /// Starts a server without data.
+    pub(super) fn wait_as_newcomer(&mut self, machine: NodeId) {
+        let wait = self.joining.as_ref().expect("only declared servers wait").wait;
+        self.record(Who::Member(machine), format_args!("has no data, and waits"));
+        let server = self.server_on(machine);
+        self.transports.prepare(self.now_us(), machine, |tasks| async move {
+            News::Arrived(wait(server(tasks)).await)
+        });
+    }
+
+    fn server_on(&self, machine: NodeId) -> Box<dyn FnOnce(Spawner) -> Server> {
         self.declare_servers();
         let node = &self.nodes[&machine];
-        let process = &node.running.as_ref()?.process;
-        let server = |spawner| Server {
-            cluster: CLUSTER,
-            handle: process.handle().clone(),
-            options: self.options.member,
-            address: node.address.clone(),
-            declared: Rc::clone(&self.declared),
-            network: Rc::clone(&self.network),
+        let (id, address, options) = (node.id, node.address.clone(), self.options.member);
+        let (declared, network) = (Rc::clone(&self.declared), Rc::clone(&self.network));
+        let cluster = CLUSTER;
+        Box::new(move |spawner| Server {
+            cluster,
+            id,
+            options,
+            address,
+            declared,
+            network,
             spawner,
+        })
+    }
+
+    /// Starts the member of a server that was admitted. An admission may get lost after the leader
+    /// has listed the member, so a server that has waited in vain asks for the list instead.
+    pub(super) fn arrive(&mut self, machine: NodeId, arrival: Arrival) -> Result<(), Violation> {
+        let list = match arrival {
+            Arrival::Admitted(list) => Some(list),
+            Arrival::TimedOut => None,
+            Arrival::Founds => {
+                let seen = format!("server {machine} founds one:\n{}", self.describe());
+                return Err(Violation { invariant: "no second cluster is founded", seen });
+            }
         };
-        Some(self.transports.watch(self.queue.now_us(), machine, |it| joining(server(it))))
+        self.operator.actions.admitted += u64::from(list.is_some());
+        self.nodes.get_mut(&machine).expect("there is such a machine").origin = MemberOrigin::Asks;
+        self.take_member_list(machine, list);
+        Ok(())
     }
 
     /// Ends a process that has learned in a visit that it must not go on.
@@ -108,7 +153,7 @@ impl<A: Application> World<A> {
         require(node.was_copied || node.is_abandoned, "only a copy is taken for one", || {
             format!("member {machine} stops: {reason}")
         })?;
-        // No leader admits servers here, so it stays down like one with a corrupt log.
+        // A server keeps its member ID here, so it stays down like one with a corrupt log.
         node.refused = true;
         self.end(machine, Death::Killed);
         Ok(())

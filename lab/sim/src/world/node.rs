@@ -46,6 +46,8 @@ pub(crate) enum MemberOrigin {
     Joins,
     /// It joins once a member has listed it.
     Asks,
+    /// It is declared, and joins once a leader has admitted it.
+    Waits,
 }
 
 /// A host: its disk, flags and faults, which outlive its processes.
@@ -344,7 +346,7 @@ impl<A: Application> SimNode<A> {
                 .collect(),
             initial_cluster_state: match self.origin {
                 MemberOrigin::Founds => InitialClusterState::Bootstrap,
-                MemberOrigin::Joins | MemberOrigin::Asks => InitialClusterState::Join,
+                _ => InitialClusterState::Join,
             },
             seeds: Vec::new(),
             key: Arc::clone(&self.key),
@@ -357,7 +359,7 @@ impl<A: Application> SimNode<A> {
     fn first(&self, members: &[NodeId]) -> Configuration {
         match self.origin {
             MemberOrigin::Founds => founded(members),
-            MemberOrigin::Joins | MemberOrigin::Asks => Configuration::default(),
+            _ => Configuration::default(),
         }
     }
 

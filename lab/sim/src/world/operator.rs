@@ -47,6 +47,8 @@ pub struct OperatorActions {
     pub transfers: u64,
     /// Removed members that have stopped.
     pub removed: u64,
+    /// Servers without data that a leader has admitted.
+    pub admitted: u64,
     /// Members that a visit has stopped.
     pub dismissed: u64,
     /// Installed snapshots.
@@ -85,6 +87,7 @@ impl OperatorActions {
         self.changes += other.changes;
         self.transfers += other.transfers;
         self.removed += other.removed;
+        self.admitted += other.admitted;
         self.dismissed += other.dismissed;
         self.snapshots += other.snapshots;
         self.recovered += other.recovered;
@@ -111,13 +114,14 @@ impl fmt::Display for OperatorActions {
         } = self;
         write!(
             f,
-            "{changes} membership changes, {removed} removed, {} stopped by a visit, \
+            "{changes} membership changes, {removed} removed, {} admitted, {} stopped by a visit, \
              {transfers} leadership transfers, {snapshots} snapshots installed, \
              {recovered} members recovered, {stalled_leaders} leaders \
              replaced and {aborted} processes aborted for a stalled disk, {quarantined} members \
              quarantined, {brought_back} recovered, {found_out} parts of wrong snapshots \
              rejected, {} copies recognised, {} runs ended early by an unrecognised one, \
              the rule of service applied for {} s",
+            self.admitted,
             self.dismissed,
             self.copies_ended + self.rollbacks_noticed,
             self.copies_unrecognised,
@@ -166,6 +170,12 @@ impl<A: Application> World<A> {
         let new = self.nodes.len() < SERVERS_MAX;
         let catch_up = if self.choices.below(8) == 0 { CatchUp::Skip } else { CatchUp::First };
         match self.choices.below(8) {
+            // Only declares a server. Once it is admitted, a later change may promote it.
+            1 | 2 if new && self.joining.is_some() => {
+                self.counts.count(Fault::MembersChanged);
+                self.create_server(MemberOrigin::Waits);
+                return self.declare_servers();
+            }
             0 | 1 if new && voters.len() < VOTERS_MAX => {
                 voters.insert(self.new_server(catch_up));
             }
@@ -249,14 +259,18 @@ impl<A: Application> World<A> {
         RequestId(OPERATOR_REQUEST_IDS + self.operator.asked)
     }
 
-    /// Creates a server with an unused ID, and schedules its start. It asks for the member list, or
-    /// has the current addresses in its flags. It must have them if it is to vote at once, since no
-    /// member may apply its addition without it.
+    /// Creates a server that asks for the member list, or has the current addresses in its flags.
+    /// It must have them if it is to vote at once, since no member may apply its addition without
+    /// it.
     fn new_server(&mut self, catch_up: CatchUp) -> NodeId {
+        let asks = catch_up == CatchUp::First && self.choices.below(4) != 0;
+        self.create_server(if asks { MemberOrigin::Asks } else { MemberOrigin::Joins })
+    }
+
+    /// Creates a server with an unused ID, and schedules its start.
+    fn create_server(&mut self, origin: MemberOrigin) -> NodeId {
         let last = self.nodes.keys().next_back().expect("there are members");
         let id = NodeId(last.0 + 1);
-        let asks = catch_up == CatchUp::First && self.choices.below(4) != 0;
-        let origin = if asks { MemberOrigin::Asks } else { MemberOrigin::Joins };
         let mut node = SimNode::new(id, origin);
         node.given = self.addresses();
         self.nodes.insert(id, node);

@@ -49,6 +49,10 @@ impl<A: Application> World<A> {
             self.ask_for_member_list(member);
             return Ok(());
         }
+        if node.origin == MemberOrigin::Waits {
+            self.wait_as_newcomer(member);
+            return Ok(());
+        }
         node.clocks.start(self.queue.now_us(), self.choices.below(1 << 40));
         self.plan_bit_flip(member);
         self.draw_program(member);
