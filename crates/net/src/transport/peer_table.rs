@@ -14,6 +14,11 @@
 //! new address in its hello, and the move is reported once a probe has found the peer there. A copy
 //! of a stopped member looks just the same. So a member that has a [`Reception`] follows a peer
 //! only to an address that its operator has declared.
+//!
+//! A stranger could advertise an address too, so a member follows only a peer that it can recognise:
+//! one that it has met, or whose key it has from a member list. For example, m4 joins with a list
+//! that has the leader m1 at its old address. m4 has never met m1, and only m1 could send it the
+//! corrected list. But the hello of m1 proves the key in that list, so m4 follows m1.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -500,10 +505,16 @@ impl PeerTable {
         // A peer may know the guest's true address.
         self.has_unknown_dialers |= self.peers.get(&id).is_none_or(|row| row.is_guest);
         let is_waiting = self.may_hear(peer) == Ok(false);
+        let has_known_key = peer.key.is_some_and(|key| self.keys.get(&id) == Some(&key));
         match self.peers.get_mut(&id) {
             // If the peer has moved, only the addresses in its hello lead to it.
-            Some(row) if is_waiting && row.known.incarnation().is_some() => {
+            Some(row) if is_waiting && (has_known_key || row.known.incarnation().is_some()) => {
                 row.claimed.clone_from(&advertised.addresses);
+            }
+            // Another peer may know the key of one that has moved before this member has met it.
+            Some(row) if is_waiting => {
+                let is_listed = |address: &String| is_among(address, &row.addresses);
+                self.has_unknown_dialers |= !advertised.addresses.iter().all(is_listed);
             }
             Some(_) => {}
             None => {
@@ -682,7 +693,8 @@ impl PeerTable {
     }
 
     /// Makes the unknown members in a peer's member list guests, even if strangers have taken all
-    /// places for guests that only claim an address.
+    /// places for guests that only claim an address. Also takes the keys of listed peers that this
+    /// member has never met.
     pub fn add_guests_from(&mut self, member_list: MemberList) {
         if member_list.cluster != self.cluster {
             return;
@@ -692,13 +704,16 @@ impl PeerTable {
                 Some(row) => row.is_guest && !row.up && row.addresses != addresses,
                 None => self.guests() < 2 * GUESTS_MAX,
             };
-            if !is_new || id == self.own || self.removed.contains(&id) {
+            if id == self.own || self.removed.contains(&id) {
                 continue;
             }
-            if let Some(key) = member_list.keys.get(&id) {
+            let is_unmet = self.peers.get(&id).is_some_and(|row| row.known.incarnation().is_none());
+            if let Some(key) = member_list.keys.get(&id).filter(|_| is_new || is_unmet) {
                 self.keys.entry(id).or_insert(*key);
             }
-            self.add(Peer { id, addresses }).is_guest = true;
+            if is_new {
+                self.add(Peer { id, addresses }).is_guest = true;
+            }
         }
     }
 }

@@ -136,6 +136,41 @@ fn a_peer_is_followed_only_to_a_declared_address() {
     assert_eq!(dialled(&table), ["a:1", "declared:1"]);
 }
 
+/// The leader may have moved after a new member has fetched the member list.
+#[test]
+fn a_peer_that_was_never_met_is_followed_only_if_it_proves_the_key_from_the_member_list() {
+    let key = PeerKey::generate().public();
+    for (listed, expected) in [(Some(key), &["a:1", "b:1"][..]), (None, &["a:1"])] {
+        let mut config = config("a:1");
+        config.proof.as_mut().unwrap().peers.extend(listed.map(|key| (TWO, key)));
+        let mut table = PeerTable::new(&config);
+        let moved =
+            PeerIdentity { key: Some(key), ..peer(process(2, 20), ConnectionClass::Control) };
+        table.accepted(&moved, &moved_to("b:1"), NOW);
+        assert_eq!(dialled(&table), expected);
+    }
+}
+
+#[test]
+fn the_key_of_a_moved_peer_that_was_never_met_is_fetched_from_another_peer() {
+    let (three, key) = (NodeId(3), PeerKey::generate().public());
+    let mut config = config("a:1");
+    config.peers.push(Peer { id: three, addresses: vec!["old:1".to_owned()] });
+    let mut table = acquainted(&config);
+    let process = Identity { member: three, ..process(2, 30) };
+    let moved = PeerIdentity { key: Some(key), ..peer(process, ConnectionClass::Control) };
+    table.accepted(&moved, &moved_to("old:1"), NOW);
+    assert_eq!(table.member_list_sources(), [""; 0], "it can be met where it is listed");
+    table.accepted(&moved, &moved_to("new:1"), NOW);
+    assert_eq!(table.member_list_sources(), ["a:1"]);
+
+    let members = vec![MemberInfo { id: three, is_voter: true, addresses: Vec::new() }];
+    let keys = BTreeMap::from([(three, key)]);
+    table.add_guests_from(MemberList { cluster: 1, members, keys, ..MemberList::default() });
+    table.accepted(&moved, &moved_to("new:1"), NOW);
+    assert_eq!(table.dial(three).unwrap().addresses, ["old:1", "new:1"]);
+}
+
 /// Earlier messages, such as a rejected command, would get a response that cannot be sent.
 #[test]
 fn messages_of_a_new_peer_wait_for_the_outgoing_connections() {
