@@ -24,7 +24,8 @@ impl<A: Application> World<A> {
         from: NodeId,
         peer: &PeerIdentity,
     ) -> Result<(), Violation> {
-        let node = &self.nodes[&from];
+        let node = self.nodes.get_mut(&from).expect("there is such a machine");
+        node.was_heard = true;
         let running = node.running.as_ref();
         let Some(running) = running.filter(|it| it.boot_id == peer.boot_id && peer.boots != 0)
         else {

@@ -122,6 +122,13 @@ impl<A: Application> World<A> {
         self.queue.push(self.now_us() + after_us, ScheduledEvent::Start(id));
     }
 
+    /// Whether the committed member list has a member at this address.
+    #[must_use]
+    pub fn is_listed_at(&self, member: NodeId, address: &String) -> bool {
+        let listed = self.invariants.configuration().and_then(|all| all.addresses.get(&member));
+        self.nodes.contains_key(&member) && listed.is_some_and(|listed| listed.contains(address))
+    }
+
     /// Restarts a member's server at its new address, which the cluster already knows.
     pub fn move_server(&mut self, member: NodeId, address: String) {
         let Some(node) = self.nodes.get_mut(&member) else { return };
@@ -148,8 +155,19 @@ impl<A: Application> World<A> {
 
     /// Members that move restart with all new addresses in their flags, while the others keep their
     /// flags. Every third move leads back to the initial addresses.
+    ///
+    /// A server that no peer has heard yet stays where it is listed, because its key is learned only
+    /// there (`docs/adr/008`). If it has no member list with the others' keys, it cannot follow them
+    /// either, and gets their new addresses too.
     fn change_addresses(&mut self) {
-        let members = self.members();
+        let all = self.members().into_iter();
+        let is_alone = all.len() == 1;
+        let (members, mut unheard): (Vec<_>, Vec<_>) =
+            all.partition(|member| is_alone || self.nodes[member].was_heard);
+        unheard.retain(|member| self.nodes[member].peer_keys.is_empty());
+        if members.is_empty() {
+            return;
+        }
         let moving: Vec<NodeId> = match self.choices.below(3) {
             0 => vec![*self.choices.pick(&members)],
             1 => members.into_iter().filter(|_| self.choices.below(2) == 0).collect(),
@@ -169,7 +187,7 @@ impl<A: Application> World<A> {
             self.nodes.get_mut(member).expect("listed").next_address = Some(address);
         }
         let given = self.addresses();
-        for member in moving {
+        for member in moving.into_iter().chain(unheard) {
             self.nodes.get_mut(&member).expect("listed").given.clone_from(&given);
             self.restart(member);
         }

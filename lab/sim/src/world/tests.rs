@@ -308,11 +308,11 @@ fn only_two_corruptions_of_the_boot_count_excuse_a_supposed_rollback() {
 fn a_member_counts_as_diverged_until_its_quarantine_ends() {
     let (mut world, member) = cluster();
     world.quarantine(member);
-    world.run_until(|world| {
-        let state = world.status(member).map(|status| status.applied_state);
-        state.is_some_and(|state| world.invariants.is_the_hash(state.applied.index, state.hash))
-    });
-    assert!(world.status(member).unwrap().quarantine.is_some());
+    // Pretends that the others have the member's hash, as after a restart from a correct state.
+    let state = world.status(member).unwrap().applied_state;
+    world.invariants = Invariants::new();
+    world.invariants.check_hash(world.leader().unwrap(), state.applied.index, state.hash).unwrap();
+    world.check_member(member).unwrap();
     assert!(world.has_diverged(member));
 }
 

@@ -54,8 +54,8 @@ const PUBLISH_US: u64 = 500_000;
 /// The interval of free space checks.
 const SPACE_US: u64 = 1_000_000;
 
-/// A pending move of a server happens in one of this many fault periods: after some seconds.
-const MOVE_ONE_IN: u64 = 30;
+/// A pending move of a server happens at one of this many free space checks.
+const MOVE_ONE_IN: u64 = 3;
 
 /// A backup is taken in one of this many fault periods: every ten seconds.
 const BACKUP_ONE_IN: u64 = 100;
@@ -133,7 +133,7 @@ pub struct Operations {
     acknowledged: BTreeMap<Bytes, BTreeMap<Index, u64>>,
     /// What survived the last forced cluster or restored backup.
     remains: Option<Remains>,
-    /// Members whose new address is already listed, while their server has not restarted there.
+    /// Members whose new address has been requested, while their server has not restarted there.
     moves: Vec<(NodeId, String)>,
     backup: Option<Backup>,
     restored: u64,
@@ -325,6 +325,7 @@ impl Operations {
     fn check_space(&mut self, world: &mut World<StoreApplication>) {
         world.set_timer(SPACE_US, SPACE_TOKEN);
         world.start_listed_servers();
+        self.move_servers(world);
         self.thaw(world);
         for member in world.expected_members() {
             if let Some((_, command)) = self.service.alarm_for_space(world, member) {
@@ -390,9 +391,19 @@ impl Operations {
                 self.change(world);
             }
         }
-        if !self.moves.is_empty() && self.choices.below(MOVE_ONE_IN) == 0 {
-            let (member, address) = self.moves.remove(0);
-            world.move_server(member, address);
+    }
+
+    /// Moves the servers whose new addresses are listed, also if the response to the update was
+    /// lost. Until then, a new member cannot find them.
+    fn move_servers(&mut self, world: &mut World<StoreApplication>) {
+        for (member, address) in std::mem::take(&mut self.moves) {
+            if world.is_listed_at(member, &address)
+                && (self.finished || self.choices.below(MOVE_ONE_IN) == 0)
+            {
+                world.move_server(member, address);
+            } else {
+                self.moves.push((member, address));
+            }
         }
     }
 
@@ -428,6 +439,7 @@ impl Operations {
                 let address = format!("http://server-{}:2380", self.servers);
                 let urls = vec![address.clone()];
                 let request = pb::MemberUpdateRequest { id: member.0, peer_ur_ls: urls };
+                self.moves.push((member, address.clone()));
                 (Method::MemberUpdate, request.encode_to_vec(), Change::Move { member, address })
             }
             _ => {
@@ -486,12 +498,12 @@ impl Operations {
             SentRequest::Change(Change::Move { member, address }) => match self.choices.below(3) {
                 // The member first restarts with its old flags. It must not list its old address
                 // again.
-                0 => {
-                    world.restart(member);
-                    self.moves.push((member, address));
+                0 => world.restart(member),
+                1 => {}
+                _ => {
+                    self.moves.retain(|(_, requested)| *requested != address);
+                    world.move_server(member, address);
                 }
-                1 => self.moves.push((member, address)),
-                _ => world.move_server(member, address),
             },
             SentRequest::Change(Change::Other) => {}
         }
