@@ -174,6 +174,7 @@ fn sharded_histories(states: &mut u64) -> Option<String> {
         sharded::old_group_serves_no_key_that_the_new_group_has_written,
         sharded::member_that_missed_its_removal_goes_although_its_peers_are_gone,
         sharded::removed_member_does_not_block_its_successor_on_the_same_host,
+        sharded::snapshot_for_a_removed_member_does_not_delay_the_next,
     ];
     histories.into_iter().find_map(|history| {
         *states += 1;

@@ -7,7 +7,7 @@
 //! Each function returns the timeline and the violation if its run fails. Times are simulated, so
 //! they do not depend on the machine.
 
-use jangada::driver::{generation_of, member_id};
+use jangada::driver::{generation_of, host_of, member_id};
 use jangada::{GroupError, GroupId, Groups, Index, NodeId, ResponseFuture, Term};
 use jangada_raft::{HardState, Raft};
 use jangada_sharded::directory;
@@ -192,6 +192,25 @@ pub fn removed_member_does_not_block_its_successor_on_the_same_host() -> Result<
         world.perform(A, |groups| groups.set_hosts(group, &[A, B, C]))?;
         let is_later = generation(world).zip(former).is_some_and(|(now, former)| now > former);
         world.expect(is_later, "the host has a member of a later generation")
+    })
+}
+
+/// A move is replaced by another while the leader sends its new member a snapshot. That member is
+/// removed and never responds, but the next one must not wait until the transfer times out.
+pub fn snapshot_for_a_removed_member_does_not_delay_the_next() -> Result<(), String> {
+    run(&|world, group| {
+        world.purge_beyond(group, Index(1))?;
+        drop(world.servers[A].running().groups.set_hosts(group, &[A, B, D]));
+        let has_begun = |world: &World| {
+            let peers = world.servers[A].status(group).map(|status| status.snapshots_by_peer);
+            peers.is_some_and(|peers| peers.keys().any(|peer| host_of(*peer) == D))
+        };
+        world.run_until("the transfer has begun", &has_begun)?;
+        // A process that stands still keeps its connections, whose loss would end the transfer.
+        let began_us = world.now_us();
+        world.servers[D].paused_until_us = began_us + 15 * SECOND_US;
+        world.perform(A, |groups| groups.set_hosts(group, &[A, B, E]))?;
+        world.expect(world.now_us() < began_us + 3 * SECOND_US, "the next move takes no timeout")
     })
 }
 

@@ -68,6 +68,7 @@ histories! {
     old_group_serves_no_key_that_the_new_group_has_written,
     member_that_missed_its_removal_goes_although_its_peers_are_gone,
     removed_member_does_not_block_its_successor_on_the_same_host,
+    snapshot_for_a_removed_member_does_not_delay_the_next,
     host_on_an_older_image_recovers_groups_that_it_has_forgotten,
     command_that_a_snapshot_leaves_in_doubt_is_repeated_at_rest,
     new_group_is_excused_if_one_of_its_two_voters_loses_its_disk,

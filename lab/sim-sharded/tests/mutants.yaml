@@ -69,3 +69,11 @@ mutants:
   - file: crates/jangada/src/host/members.rs
     before: self.probe_for_leaderless();
     after: ""
+
+- name: removed_member_keeps_its_snapshot_slot
+  bug: Snapshots for removed members hold a host's slots, so that no move of its groups ends
+  prints: the next move takes no timeout
+  edits:
+  - file: crates/jangada/src/member/snapshots/sender.rs
+    before: self.forget_former_members();
+    after: ""

@@ -178,6 +178,7 @@ impl<M: StateMachine> Member<M> {
 
     /// Gives up on silent peers, begins due transfers, and continues the others.
     pub(super) fn tick_sending(&mut self) {
+        self.forget_former_members();
         if self.snapshots.sender.is_empty() {
             return self.offer();
         }
@@ -190,6 +191,29 @@ impl<M: StateMachine> Member<M> {
         self.send_snapshot_keepalives();
         let peers: Vec<NodeId> = self.snapshots.sender.keys().copied().collect();
         peers.into_iter().for_each(|peer| self.send_chunks(peer));
+    }
+
+    /// Ends the transfers to peers that have left the configuration, and those that wait.
+    ///
+    /// A removed member does not respond, so each offer to it would hold a slot until the timeout.
+    /// A move that waits for the slot may be withdrawn meanwhile, which leaves one more such offer,
+    /// and so the host might never send a snapshot again.
+    fn forget_former_members(&mut self) {
+        let (configuration, snapshots) = (self.raft.configuration(), &mut self.snapshots);
+        if snapshots.sender.is_empty() && snapshots.wanted.is_empty() {
+            return;
+        }
+        let is_former = |peer: &NodeId| *peer != self.id && !configuration.is_member(*peer);
+        snapshots.failed_us.retain(|peer, _| !is_former(peer));
+        snapshots.delivered.retain(|peer, _| !is_former(peer));
+        let peers = snapshots.sender.keys().chain(snapshots.wanted.keys());
+        for peer in peers.copied().filter(is_former).collect::<Vec<_>>() {
+            self.sending_failed(peer);
+            let wanted = self.snapshots.wanted.remove(&peer);
+            if wanted.is_some_and(|wanted| wanted.by == RequestedBy::Raft) {
+                self.input(Input::SnapshotFailed(peer));
+            }
+        }
     }
 
     /// Repeats the offer as a sign of life during a slow read.
