@@ -272,6 +272,17 @@ mutants:
     after: >-
       *share < declaration.voters().count() && *share <= theirs && history.cluster == own.cluster
 
+- name: new_member_does_not_follow_a_moved_leader
+  bug: A new member never hears a leader that has moved since it gave out the member list
+  find: >-
+    jangada sim --seed 0 --seeds 1000 --world zookeeper --clients 1
+    --faults members-changed=0.06,address-changed=0.02
+  prints: a connected majority has a leader
+  edits:
+  - file: crates/net/src/transport/peer_table.rs
+    before: (has_known_key || row.known.incarnation().is_some())
+    after: row.known.incarnation().is_some()
+
 - name: copy_takes_the_place_of_a_member
   bug: A copy for staging is taken for a member that has moved, and the original for an older image
   find: jangada sim --seed 0 --seeds 1000 --world joining

@@ -8,7 +8,9 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use jangada::driver::{Event, Job, LogRequest, Now, Peers, RecoveryReport, SnapshotWork, StateJob};
+use jangada::driver::{
+    Event, Job, KnownKeys, LogRequest, Now, Peers, RecoveryReport, SnapshotWork, StateJob,
+};
 use jangada::host::{Host, HostEvent, HostIo, Mailbox, Readiness, StartedHost};
 use jangada::identity::{Boots, Moves, StateRecord};
 use jangada::raw::{Handle, InitialClusterState, Options, StateMachine, StepResult, Versions};
@@ -136,7 +138,8 @@ pub(crate) fn open<M: StateMachine>(
     let listens_at = settings.peers.listens_at.filter(|_| settings.visits.is_some());
     let endpoint =
         EndpointStart::new(&recovery, &start, PeerSettings { listens_at, ..settings.peers });
-    let (endpoint, inbox) = (endpoint.with_visits(settings.visits), mailbox.clone());
+    let endpoint = endpoint.with_visits(settings.visits, KnownKeys::shared_with(&handle));
+    let inbox = mailbox.clone();
     let endpoint = Endpoint::start(endpoint, (network, NodeId(machine)), move |notice| {
         if let Notice::Event(event) = notice {
             HostEvent::of_transport(event, |event| inbox.push(event));

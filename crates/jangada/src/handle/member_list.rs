@@ -11,13 +11,20 @@ use super::Handle;
 use crate::machine::StateMachine;
 use crate::machine::applied_state::members_of;
 
-/// The keys of a member and of the peers that it has met. Its loop sets them, and its handles read
-/// them.
+/// The keys of a member and of the peers that it has met. Its runtime sets them, and
+/// [`Handle::member_list_for`] reads them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct KnownKeys(Arc<Mutex<BTreeMap<NodeId, PublicKey>>>);
+pub struct KnownKeys(Arc<Mutex<BTreeMap<NodeId, PublicKey>>>);
 
 impl KnownKeys {
-    pub(crate) fn set(&self, keys: BTreeMap<NodeId, PublicKey>) {
+    /// The keys that all handles of this member read.
+    #[must_use]
+    pub fn shared_with<M: StateMachine>(handle: &Handle<M>) -> KnownKeys {
+        handle.shared().keys.clone()
+    }
+
+    /// Replaces the keys with those that the transport knows now.
+    pub fn set(&self, keys: BTreeMap<NodeId, PublicKey>) {
         *self.0.lock().expect("keys are only copied under the lock") = keys;
     }
 

@@ -51,7 +51,7 @@ impl<M: StateMachine> Opened<M> {
         let shared = handle.shared().clone();
         let root = RootHandle {
             moves: moves.clone(),
-            keys: shared.keys.clone(),
+            keys: KnownKeys::shared_with(&handle),
             has_removed: Box::new(move |peer| shared.has_removed(peer)),
             corrector: Box::pin(async move { correct_list(handle, &moves).await }),
         };

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use jangada::driver::{MemberMetadata, Peers};
+use jangada::driver::{KnownKeys, MemberMetadata, Peers};
 use jangada::identity::{Directory, Move, Moves, StateRecord};
 use jangada::raw::{InitialClusterState, MemberAddress};
 use jangada_net::handshake::{Advertised, Identity, OLDEST_VERSION, PeerKey, PublicKey};
@@ -52,6 +52,7 @@ pub struct EndpointStart {
     directory: Directory,
     metadata: MemberMetadata,
     record: StateRecord<DiskHandle>,
+    keys: KnownKeys,
 }
 
 /// A running transport. It must be used and dropped within its executor.
@@ -60,6 +61,7 @@ pub struct Endpoint {
     directory: Directory,
     moves: Rc<Moves>,
     record: StateRecord<DiskHandle>,
+    keys: KnownKeys,
     /// The seeds that are to be saved as spent.
     fresh_seeds: Option<Vec<String>>,
     _listeners: Option<[Rc<Listener>; 2]>,
@@ -110,14 +112,15 @@ impl EndpointStart {
         let identity =
             Identity { cluster, member, incarnation, boot_id, oldest, newest, level, boots };
         let (listens_at, metadata, record) = (peers.listens_at, metadata.clone(), record.clone());
-        EndpointStart { config, identity, listens_at, directory, metadata, record }
+        let keys = KnownKeys::default();
+        EndpointStart { config, identity, listens_at, directory, metadata, record, keys }
     }
 
-    /// With the reception of a server that joins by itself.
+    /// With the reception of a server that joins by itself, and the `keys` for its admissions.
     #[must_use]
-    pub fn with_visits(mut self, visits: Option<Visits>) -> EndpointStart {
+    pub fn with_visits(mut self, visits: Option<Visits>, keys: KnownKeys) -> EndpointStart {
         self.config.visits = visits;
-        self
+        EndpointStart { keys, ..self }
     }
 }
 
@@ -128,7 +131,8 @@ impl Endpoint {
         (network, machine): (&Rc<Network>, NodeId),
         report: impl Fn(Notice) + 'static,
     ) -> Endpoint {
-        let EndpointStart { config, identity, listens_at, directory, metadata, record } = start;
+        let EndpointStart { config, identity, listens_at, directory, metadata, record, keys } =
+            start;
         let (scope, moves) = (Scope::on(machine.0), Rc::new(Moves::new(config.member)));
         let moved = Rc::clone(&moves);
         let report = move |notice| {
@@ -147,9 +151,19 @@ impl Endpoint {
             }
             metadata.peer_boots.iter().for_each(|(peer, boot)| table.remember_boot(*peer, *boot));
             table.set_spent_seeds(spent_seeds);
+            keys.set(table.keys());
         });
         let _listeners = listens_at.map(|address| transport.listen(&address));
-        Endpoint { transport, directory, moves, record, fresh_seeds, _listeners, _scope: scope }
+        Endpoint {
+            transport,
+            directory,
+            moves,
+            record,
+            keys,
+            fresh_seeds,
+            _listeners,
+            _scope: scope,
+        }
     }
 
     /// The peers that have moved, and are still listed at their old addresses.
@@ -180,6 +194,7 @@ impl Endpoint {
     /// If the disk is full or fails.
     pub fn save(&mut self, knows_members: impl FnOnce() -> bool) -> io::Result<()> {
         if let Some(keys) = self.transport.update(PeerTable::changed_keys) {
+            self.keys.set(self.transport.table().keys());
             self.record.update(|state| state.peer_keys = keys)?;
         }
         let Some(seeds) = self.fresh_seeds.take_if(|_| knows_members()) else { return Ok(()) };

@@ -14,6 +14,7 @@ use crate::application::Application;
 use crate::faults::Fault;
 use crate::world::World;
 use crate::world::node::SimNode;
+use crate::world::timeline::Who;
 
 pub(crate) fn first_address(id: NodeId) -> String {
     format!("http://member-{id}:2380")
@@ -41,6 +42,27 @@ impl<A: Application> World<A> {
                 self.note(format_args!("{member} asks to list {:?}", change.addresses));
                 let request_id = self.request_id();
                 self.submit(member, Event::ChangeMembers { request_id, change, tag });
+            }
+        }
+    }
+
+    /// Restarts with the current addresses each member that knows none of the other members any
+    /// more, as `docs/operating/membership.md` says. It would otherwise take them for strangers. A
+    /// server that declares its members must find them by itself.
+    pub(crate) fn update_outdated_flags(&mut self) {
+        if self.joining.is_some() {
+            return;
+        }
+        let (members, current) = (self.expected_members(), self.addresses());
+        for member in &members {
+            let node = &self.nodes[member];
+            let is_unknown =
+                |peer: &NodeId| self.transports.dialled_addresses(*member, *peer).is_empty();
+            let is_outdated = members.iter().any(|peer| node.given.get(peer) != current.get(peer));
+            let is_lost = members.len() > 1 && members.iter().all(is_unknown);
+            if node.running.is_some() && is_outdated && is_lost {
+                self.record(Who::Member(*member), format_args!("gets the current addresses"));
+                self.move_server(*member, current[member].clone());
             }
         }
     }

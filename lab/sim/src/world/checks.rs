@@ -46,6 +46,7 @@ impl<A: Application> World<A> {
         if period.is_multiple_of(PERIODS_PER_CORRECTION) {
             self.declare_servers();
             self.correct_lists();
+            self.update_outdated_flags();
         }
         if period.is_multiple_of(PERIODS_PER_DISK) {
             let members = self.members();

@@ -1,5 +1,6 @@
 //! Starts and ends the processes of members, and handles what happened to their disks.
 
+use jangada::driver::KnownKeys;
 use jangada_raft::{LogId, NodeId};
 
 use crate::application::Application;
@@ -115,9 +116,10 @@ impl<A: Application> World<A> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let endpoint = running.endpoint.take().expect("a process starts one transport");
         let peers = running.process.member().peers();
+        let keys = KnownKeys::shared_with(running.process.handle());
         node.running = Some(running);
         let visits = self.start_joining(member);
-        self.transports.start(self.now_us(), member, endpoint.with_visits(visits));
+        self.transports.start(self.now_us(), member, endpoint.with_visits(visits, keys));
         self.update_peers(member, &peers)?;
         if self.nodes[&member].is_known_to_clients() {
             self.happened.push_back(Happened::Started { member });
