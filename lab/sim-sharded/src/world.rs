@@ -1,7 +1,7 @@
 //! The simulated hosts, and the events that happen to them.
 //!
-//! 1. Only the events of the queue and the transports' tasks change the world, in the order of their
-//!    times.
+//! 1. Only the events of the queue and the transports' tasks change the world, in the order of
+//!    their times.
 //! 2. The first violation ends the run. The [`Checker`] keeps it, so no other part passes it on.
 //! 3. Delays, the network, faults and the load each have a random sequence of their own. When the
 //!    shrinker leaves out a fault, the rest of the run thus changes as little as possible.

@@ -15,10 +15,10 @@
 //! of a stopped member looks just the same. So a member that has a [`Reception`] follows a peer
 //! only to an address that its operator has declared.
 //!
-//! A stranger could advertise an address too, so a member follows only a peer that it can recognise:
-//! one that it has met, or whose key it has from a member list. For example, m4 joins with a list
-//! that has the leader m1 at its old address. m4 has never met m1, and only m1 could send it the
-//! corrected list. But the hello of m1 proves the key in that list, so m4 follows m1.
+//! A stranger could advertise an address too, so a member follows only a peer that it can
+//! recognise: one that it has met, or whose key it has from a member list. For example, m4 joins
+//! with a list that has the leader m1 at its old address. m4 has never met m1, and only m1 could
+//! send it the corrected list. But the hello of m1 proves the key in that list, so m4 follows m1.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,9 +1,9 @@
 //! The simulated runtime: what every world does in place of a server's threads, tokio and TCP.
 //!
 //! A process recovers its log, and then runs the shipped [`Host`](jangada::host::Host),
-//! [`SharedLog`](jangada::driver::SharedLog) and [`PeerTable`](jangada_net::PeerTable). Its messages
-//! pass through the shipped sessions, with their handshakes and proofs of keys. Each world decides
-//! when a piece of work is done, which fault strikes it, and what is checked.
+//! [`SharedLog`](jangada::driver::SharedLog) and [`PeerTable`](jangada_net::PeerTable). Its
+//! messages pass through the shipped sessions, with their handshakes and proofs of keys. Each world
+//! decides when a piece of work is done, which fault strikes it, and what is checked.
 //!
 //! | part | stands for |
 //! |---|---|

@@ -157,6 +157,8 @@ struct Pipe {
     is_closed: Cell<bool>,
     /// The receiver, while it waits.
     reader: RefCell<Option<Waker>>,
+    /// The time for which the receiver was last given a timer.
+    timer_us: Cell<u64>,
     /// When the connection ends, while the first packet is held back.
     give_up_us: Cell<Option<u64>>,
 }
@@ -324,6 +326,14 @@ impl Pipe {
         let place = packets.partition_point(|(earlier_us, _)| *earlier_us <= at_us);
         packets.insert(place, (at_us, packet));
         if let Some(reader) = self.reader.borrow().as_ref().filter(|_| place == 0) {
+            self.wake_at(at_us, reader);
+        }
+    }
+
+    /// Sets each timer only once. A task that waits for many pipes polls all of them at each timer,
+    /// so the timers would otherwise double with each pipe.
+    fn wake_at(&self, at_us: u64, reader: &Waker) {
+        if self.timer_us.replace(at_us) != at_us {
             executor::with(|run| run.wake_at(at_us, reader.clone()));
         }
     }
@@ -421,7 +431,7 @@ impl Socket {
             pipe.give_up_us.set(Some(limit_us));
             due_us = Some(limit_us.min((now_us + 1).next_multiple_of(timing.resend_us)));
         }
-        due_us.inspect(|at_us| executor::with(|run| run.wake_at(*at_us, context.waker().clone())));
+        due_us.inspect(|at_us| pipe.wake_at(*at_us, context.waker()));
         pipe.reader.replace(Some(context.waker().clone()));
         Poll::Pending
     }

@@ -129,3 +129,16 @@ fn only_repeatable_messages_are_duplicated_or_reordered() {
         assert!(firsts.len() == 100 && !firsts.is_sorted(), "{firsts:?}");
     });
 }
+
+#[test]
+fn a_task_that_waits_for_many_connections_is_polled_once_for_each_packet() {
+    simulate(FaultRates::none(), async |Ends { network, .. }| {
+        let _listener = network.listen(TWO, (ADDRESS, Service::Peer), |socket| {
+            socket.send(Bytes::new());
+        });
+        let request = async |_| network.connect(ONE, ADDRESS, Service::Peer).await?.receive().await;
+        let responses = futures_util::future::join_all((0..25).map(request)).await;
+        assert!(responses.iter().all(Option::is_some));
+        assert!(executor::with(|run| run.polls) < 60);
+    });
+}

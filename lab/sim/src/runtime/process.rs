@@ -161,9 +161,9 @@ impl<M: StateMachine> Process<M> {
         batches.first().map(|(_, batch)| batch)
     }
 
-    /// Steps the host, and calls `trace` with each effect of the member. `check_open` tells the host
-    /// which of its messages have no connection. Returns the outputs up to the end of the step, or
-    /// up to its panic.
+    /// Steps the host, and calls `trace` with each effect of the member. `check_open` tells the
+    /// host which of its messages have no connection. Returns the outputs up to the end of the
+    /// step, or up to its panic.
     pub(crate) fn step(
         &mut self,
         now: Now,

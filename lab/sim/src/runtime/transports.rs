@@ -231,7 +231,8 @@ impl Transports {
         self.endpoints[&machine].moves()
     }
 
-    /// When [`Transports::run`] or [`Transports::take_news`] has work next. That may be in the past.
+    /// When [`Transports::run`] or [`Transports::take_news`] has work next. That may be in the
+    /// past.
     #[must_use]
     pub fn next_us(&self) -> Option<u64> {
         if self.news.borrow().is_empty() { self.executor.next_us() } else { Some(0) }

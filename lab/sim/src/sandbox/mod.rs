@@ -1,8 +1,8 @@
 //! Production members, with a person or a script in place of the random faults.
 //!
 //! As in the [`World`](crate::World), each member is a process of the
-//! [simulated runtime](crate::runtime). The timing is that of the paper (§9.3), so that messages and
-//! timeouts are visible at one speed.
+//! [simulated runtime](crate::runtime). The timing is that of the paper (§9.3), so that messages
+//! and timeouts are visible at one speed.
 //!
 //! | part | responsible for |
 //! |---|---|

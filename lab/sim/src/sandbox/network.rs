@@ -1,8 +1,8 @@
 //! The sandbox's links, with one connection per peer and [`ConnectionClass`].
 //!
-//! A reader follows each message and may take it away, and a lesson needs the same few messages each
-//! time. So messages travel as values here, and a connection opens in one step, without the packets
-//! of a handshake. The caller queues the future events.
+//! A reader follows each message and may take it away, and a lesson needs the same few messages
+//! each time. So messages travel as values here, and a connection opens in one step, without the
+//! packets of a handshake. The caller queues the future events.
 //!
 //! 1. On a connection messages arrive in order.
 //! 2. A lost message breaks its connection. The sender learns of the loss before any later message

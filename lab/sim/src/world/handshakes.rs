@@ -1,7 +1,7 @@
 //! Checks what the handshakes let through.
 //!
-//! 1. A peer that has heard a later start does not hear a rolled-back member until that has begun to
-//!    recover.
+//! 1. A peer that has heard a later start does not hear a rolled-back member until that has begun
+//!    to recover.
 //! 2. If two copies reach the same peer, one of them ends within [`COPIES_TIMEOUTS_MAX`] election
 //!    timeouts.
 
@@ -25,7 +25,7 @@ impl<A: Application> World<A> {
         peer: &PeerIdentity,
     ) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&from).expect("there is such a machine");
-        node.was_heard = true;
+        node.heard_by.insert(by);
         let running = node.running.as_ref();
         let Some(running) = running.filter(|it| it.boot_id == peer.boot_id && peer.boots != 0)
         else {

@@ -14,8 +14,8 @@
 //! | `checks`, `service`, `liveness` | checking the [`Invariants`] |
 //! | [`trace`], [`timeline`], [`observer`], `observed` | recording what happens |
 //!
-//! 1. Only the events of the queue and the transports' tasks change the world, in the order of their
-//!    times.
+//! 1. Only the events of the queue and the transports' tasks change the world, in the order of
+//!    their times.
 //! 2. The trace contains every event that reaches a member and every effect of it.
 //! 3. [`Choices`] makes every random decision.
 

@@ -1,6 +1,6 @@
 //! A node of the simulated world: its disk and its current process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range as Span;
 use std::sync::Arc;
 
@@ -73,8 +73,8 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) next_address: Option<String>,
     /// The members and their addresses in the flags.
     pub(crate) given: BTreeMap<NodeId, String>,
-    /// Whether a peer has ever heard it, and so can recognise it at another address.
-    pub(crate) was_heard: bool,
+    /// The peers that have ever heard it, and so can recognise it at another address.
+    pub(crate) heard_by: BTreeSet<NodeId>,
     pub(crate) key: Arc<PeerKey>,
     /// The keys in the member list with which it has joined.
     pub(crate) peer_keys: BTreeMap<NodeId, PublicKey>,
@@ -198,7 +198,7 @@ impl<A: Application> SimNode<A> {
             address: first_address(id),
             next_address: None,
             given: BTreeMap::new(),
-            was_heard: false,
+            heard_by: BTreeSet::new(),
             key: Arc::new(PeerKey::generate()),
             peer_keys: BTreeMap::new(),
             flags: None,

@@ -156,14 +156,16 @@ impl<A: Application> World<A> {
     /// Members that move restart with all new addresses in their flags, while the others keep their
     /// flags. Every third move leads back to the initial addresses.
     ///
-    /// A server that no peer has heard yet stays where it is listed, because its key is learned only
-    /// there (`docs/adr/008`). If it has no member list with the others' keys, it cannot follow them
-    /// either, and gets their new addresses too.
+    /// A server stays where it is listed until a quorum has heard it, because its key is learned
+    /// only there (`docs/adr/008`). If it has no member list with the others' keys, it cannot
+    /// follow them either, and gets their new addresses too.
     fn change_addresses(&mut self) {
-        let all = self.members().into_iter();
-        let is_alone = all.len() == 1;
+        let is_known = |member: &NodeId| {
+            let heard_by = &self.nodes[member].heard_by;
+            self.invariants.have_quorum(|peer| peer == *member || heard_by.contains(&peer))
+        };
         let (members, mut unheard): (Vec<_>, Vec<_>) =
-            all.partition(|member| is_alone || self.nodes[member].was_heard);
+            self.members().into_iter().partition(is_known);
         unheard.retain(|member| self.nodes[member].peer_keys.is_empty());
         if members.is_empty() {
             return;
