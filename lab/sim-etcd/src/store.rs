@@ -10,8 +10,8 @@ use jangada_kv::{
     StepResult, Storage, StorageBackend, ValueLogOptions, WriteHandle, in_smallest_pieces,
 };
 use jangada_raft::NodeId;
+use jangada_sim::application::joining::Joining;
 use jangada_sim::disk::DiskHandle;
-use jangada_sim::world::joining::Joining;
 use jangada_sim::{Application, Choices};
 use jangada_store::KvMachine;
 use jangada_wal::Disk;

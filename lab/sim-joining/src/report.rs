@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
 use jangada::NodeId;
+use jangada_sim::fault_injector::FaultInjector;
 use jangada_sim::panics::{caught, take_last};
 use jangada_sim::runtime::executor::{self, Executor, Machine, Scope};
-use jangada_sim::world::fault_injector::FaultInjector;
 use jangada_sim::world::timeline::{Timeline, Who};
 use jangada_sim::{Failure, Held, Plan, Report};
 use tracing::field::Field;

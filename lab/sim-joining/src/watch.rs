@@ -12,10 +12,10 @@ use jangada_ops::joining::{
     self, Declaration, Declared, Holdings, Joiner, Journal, Policy, Reception, Site, Verdict,
 };
 use jangada_ops::{Cluster, LocalMember, LocalMemberOptions, Startup};
+use jangada_sim::application::joining::{DeclaredServer, DeclaredServers, Joining, Server, Task};
 use jangada_sim::runtime::executor::{Spawner, first, sleep, timeout};
 use jangada_sim::runtime::network::{Listener, Network, Service};
 use jangada_sim::runtime::{Arrival, Dismissal};
-use jangada_sim::world::joining::{DeclaredServer, DeclaredServers, Joining, Server, Task};
 
 use crate::clock::SimClock;
 use crate::ledger::{Ledger, LedgerApplication};

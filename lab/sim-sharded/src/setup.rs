@@ -9,8 +9,8 @@ use std::time::Duration;
 use jangada::Placement;
 use jangada::raw::Options;
 use jangada_sharded::balancer::Settings;
+use jangada_sim::fault_injector::Suppressed;
 use jangada_sim::faults::FAULTS;
-use jangada_sim::world::fault_injector::Suppressed;
 use jangada_sim::{Choices, Fault, FaultPlan, FaultRates, Plan};
 
 /// The labels of the random sequences that this module draws from.

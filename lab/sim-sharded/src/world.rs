@@ -12,9 +12,9 @@ use std::sync::mpsc::{self, Receiver, Sender};
 
 use jangada::driver::{Job, SnapshotWork};
 use jangada::{GroupId, NodeId};
+use jangada_sim::fault_injector::FaultInjector;
 use jangada_sim::runtime::Transports;
 use jangada_sim::runtime::network::{Network, Timing};
-use jangada_sim::world::fault_injector::FaultInjector;
 use jangada_sim::world::queue::Queue;
 use jangada_sim::{Bounds, Choices, FaultCounts};
 

@@ -11,8 +11,8 @@ mod driver;
 use std::io;
 
 use jangada::NodeId;
+use jangada_sim::application::joining::Joining;
 use jangada_sim::run::scenario::{Held, Scenario};
-use jangada_sim::world::joining::Joining;
 use jangada_sim::{Application, Choices, Clients, DiskHandle, Failure, Plan, WorldOptions};
 use jangada_zookeeper::Machine;
 use jangada_zookeeper::service::{Mode, Settings, Shared};

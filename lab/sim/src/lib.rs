@@ -66,6 +66,7 @@ pub mod clients;
 pub mod core_world;
 pub mod disk;
 pub mod failure;
+pub mod fault_injector;
 pub mod faults;
 pub mod history;
 pub mod invariants;

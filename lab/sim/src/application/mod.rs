@@ -3,6 +3,7 @@
 //! typed one. The server's store is in the package `jangada-sim-etcd`.
 
 pub mod exactly_once;
+pub mod joining;
 pub mod tally;
 
 pub(crate) mod calls;
@@ -24,10 +25,10 @@ use jangada::raw::{
 use jangada_entry::{Entry, EntryBuilder, EntryType, Header};
 use jangada_raft::{Index, NodeId};
 
+use crate::application::joining::Joining;
 use crate::choices::Choices;
 use crate::disk::DiskHandle;
 use crate::invariants::AppliedCommand;
-use crate::world::joining::Joining;
 
 /// A state machine for a simulated world.
 pub trait Application {

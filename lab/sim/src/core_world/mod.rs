@@ -24,11 +24,11 @@ use jangada_raft::{
 
 use crate::choices::{Choices, MILLION};
 use crate::failure::Failure;
+use crate::fault_injector::{FaultInjector, Suppressed};
 use crate::faults::{Fault, FaultCounts, FaultRates};
 use crate::invariants::{Violation, require};
 use crate::panics::caught;
 use crate::specification::{Fact, Name, Specification, StateSummary, observe, recovery};
-use crate::world::fault_injector::{FaultInjector, Suppressed};
 use crate::world::observer::{Conditions, Observation, cut_links, emit};
 use crate::world::queue::{Queue, take_first};
 use crate::world::trace::Trace;

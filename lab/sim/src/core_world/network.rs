@@ -4,8 +4,8 @@
 use jangada_raft::NodeId;
 
 use crate::choices::Choices;
+use crate::fault_injector::FaultInjector;
 use crate::faults::{Fault, FaultCounts};
-use crate::world::fault_injector::FaultInjector;
 
 /// The normal delay of a message, as on a local network.
 const DELAY_US: (u64, u64) = (50, 400);

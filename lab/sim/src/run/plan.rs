@@ -4,10 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::choices::MILLION;
+use crate::fault_injector::Suppressed;
 use crate::faults::{FAULTS, Fault, FaultRates};
 use crate::run::seed::Seed;
 use crate::world::WorldOptions;
-use crate::world::fault_injector::Suppressed;
 
 /// The label of the random sequence that draws the fault rates. This label and the next three are
 /// far from those of single faults.

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use crate::fault_injector::Suppressed;
 use crate::faults::{FAULTS, Fault, FaultRates};
 use crate::run::plan::{FaultPlan, Plan};
-use crate::world::fault_injector::Suppressed;
 
 /// A run that once failed.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,8 +1,8 @@
 //! Tests the shrinker with scenarios whose failure depends only on the plan.
 
 use super::*;
+use crate::fault_injector::FaultInjector;
 use crate::run::scenario::Held;
-use crate::world::fault_injector::FaultInjector;
 
 /// Draws two faults in a hundred periods. Fails if both happened often enough.
 struct Rule {

@@ -15,8 +15,8 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 use crate::choices::{Choices, mix};
+use crate::fault_injector::FaultInjector;
 use crate::faults::{Fault, FaultCounts};
-use crate::world::fault_injector::FaultInjector;
 
 /// The most polls at one moment. A start of many servers takes some hundreds.
 const POLLS_MAX: u32 = 200_000;

@@ -22,8 +22,8 @@ use jangada_raft::NodeId;
 
 use super::executor::{self, between, inject, now_us, pick, sleep, sleep_between};
 use crate::choices::Choices;
+use crate::fault_injector::FaultInjector;
 use crate::faults::{Fault, FaultCounts};
-use crate::world::fault_injector::FaultInjector;
 
 /// The delay of a late message.
 const DELAY_LONG_US: (u64, u64) = (5_000, 400_000);

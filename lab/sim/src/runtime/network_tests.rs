@@ -1,7 +1,7 @@
 use super::*;
+use crate::fault_injector::Suppressed;
 use crate::faults::FaultRates;
 use crate::runtime::executor::{Executor, Scope, run_until, timeout};
-use crate::world::fault_injector::Suppressed;
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);

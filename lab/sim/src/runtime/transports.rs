@@ -19,8 +19,8 @@ use super::network::{MessageFaults, Network, Repeat};
 use super::transport::{Notice, fetch_member_list};
 use super::{Endpoint, EndpointStart};
 use crate::choices::Choices;
+use crate::fault_injector::{FaultInjector, Suppressed};
 use crate::faults::FaultRates;
-use crate::world::fault_injector::{FaultInjector, Suppressed};
 
 /// The label of the transports' random sequence.
 const CHOICES_LABEL: u64 = 0x7472_616e_7370;

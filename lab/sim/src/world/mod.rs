@@ -7,9 +7,9 @@
 //! | `jobs`, `workers` | the work of their logs and state machines |
 //! | `processes`, `node` | starting and ending their processes |
 //! | `connections`, `addresses`, `handshakes` | their transports |
-//! | [`joining`] | their servers' visits |
+//! | `joining` | their servers' visits |
 //! | `requests` | client requests |
-//! | `chaos`, [`fault_injector`], `gray_failures`, `copies` | fault injection |
+//! | `chaos`, `gray_failures`, `copies` | fault injection |
 //! | `operator`, `staff`, [`forced`], [`restored`] | the operator's actions |
 //! | `checks`, `service`, `liveness` | checking the [`Invariants`] |
 //! | [`trace`], [`timeline`], [`observer`], `observed` | recording what happens |
@@ -20,9 +20,7 @@
 //! 3. [`Choices`] makes every random decision.
 
 pub mod clocks;
-pub mod fault_injector;
 pub mod forced;
-pub mod joining;
 pub mod observer;
 pub mod programs;
 pub mod queue;
@@ -38,7 +36,8 @@ pub(crate) mod copies;
 pub(crate) mod fingerprint;
 pub(crate) mod gray_failures;
 pub(crate) mod handshakes;
-pub(crate) mod liveness;
+pub(crate) mod joining;
+mod liveness;
 pub(crate) mod node;
 pub(crate) mod operator;
 pub(crate) mod service;
@@ -59,18 +58,18 @@ use jangada::raw::{Placement, StateMachine, Status};
 use jangada_raft::{Index, NodeId};
 
 use crate::application::Application;
+use crate::application::joining::{DeclaredServers, Joining};
 use crate::bounds::Bounds;
 use crate::choices::Choices;
 use crate::disk::SimDisk;
 use crate::disk::ledger::{CorruptionCounts, Ledger};
+use crate::fault_injector::{FaultInjector, Suppressed};
 use crate::faults::{Fault, FaultCounts, FaultRates};
 use crate::invariants::{AppliedCommand, Invariants, Violation};
 use crate::runtime::Transports;
 use crate::runtime::network::{Network, Timing};
 use crate::world::checks::CHECK_PERIOD_US;
-use crate::world::fault_injector::{FaultInjector, Suppressed};
 use crate::world::forced::Remains;
-use crate::world::joining::{DeclaredServers, Joining};
 use crate::world::liveness::{Calm, LeftOut};
 use crate::world::node::MemberOrigin::Founds;
 use crate::world::node::SimNode;
