@@ -65,13 +65,16 @@ impl History {
     pub(super) fn relation_of(&self, other: &History) -> Relation {
         let (is_former, has_removed) =
             (self.removed.contains(&other.member), other.removed.contains(&self.member));
+        // The founders' configuration is in no entry. So a new member knows no members until its
+        // own addition is committed, even if it has applied all that the others have.
+        let lacks_members = !self.members.is_empty() && !self.knows_members_of(other);
         if self.cluster != other.cluster || is_former && has_removed {
             Relation::Foreign
         } else if is_former {
             Relation::Former
         } else if has_removed && other.knows_members_of(self) {
             Relation::HasRemoved
-        } else if has_removed || other.applied > self.applied || !self.knows_members_of(other) {
+        } else if has_removed || other.applied > self.applied || lacks_members {
             Relation::Ahead
         } else {
             Relation::Behind

@@ -78,3 +78,11 @@ fn histories_relate_by_their_members_and_their_length() {
         assert_eq!(own.relation_of(&other), relation, "{other:?}");
     }
 }
+
+#[test]
+fn a_new_member_that_knows_no_members_yet_compares_only_lengths() {
+    let new = History { member: 4, applied: 5, ..History::default() };
+    let founder = History { member: 1, members: vec![1, 2, 3], ..new.clone() };
+    assert_eq!(new.relation_of(&founder), Relation::Behind);
+    assert_eq!(new.relation_of(&History { applied: 6, ..founder }), Relation::Ahead);
+}
