@@ -13,6 +13,7 @@ mutants:
 - name: answer_to_an_earlier_question_is_taken
   bug: A follower takes the late response to a read index request that it has repeated
   seen: "etcd #20418"
+  finders: [tally world with late messages]
   slow: true
   edits:
   - file: crates/jangada/src/member/reads.rs

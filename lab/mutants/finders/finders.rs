@@ -34,7 +34,7 @@ pub(crate) enum Finder {
 }
 
 /// The finders by the names that `mutants.yaml` uses.
-pub(crate) const FINDERS: [(&str, Finder); 18] = [
+pub(crate) const FINDERS: [(&str, Finder); 19] = [
     ("random schedules", Finder::Seeds(random_schedule)),
     ("core world", Finder::Seeds(core_world)),
     ("model checker", Finder::States(model_checker)),
@@ -48,6 +48,7 @@ pub(crate) const FINDERS: [(&str, Finder); 18] = [
     ("store watchers", Finder::Seeds(store_watchers)),
     ("store copies", Finder::Seeds(store_copies)),
     ("tally world", Finder::Seeds(tally_world)),
+    ("tally world with late messages", Finder::Seeds(tally_world_with_late_messages)),
     ("sessions world", Finder::Seeds(sessions_world)),
     ("store world", Finder::Seeds(store_world)),
     ("store world with slow syncs", Finder::Seeds(store_world_with_slow_syncs)),
@@ -146,6 +147,14 @@ fn store_copies(seed: u64) -> Option<String> {
 
 fn tally_world(seed: u64) -> Option<String> {
     world(&TallyScenario, if seed % 8 == 7 { 5 } else { 3 }, seed)
+}
+
+/// Links are slow at times, and one message in twenty arrives again later. No connection ends, so
+/// each late response reaches the process that has asked.
+fn tally_world_with_late_messages(seed: u64) -> Option<String> {
+    let given = vec![(Fault::LinkSlow, 30_000), (Fault::MessageDuplicated, 50_000)];
+    let faults = FaultPlan { drawn: Vec::new(), given };
+    failure_of(&TallyScenario, &Plan { faults, ..plan(3, seed) })
 }
 
 fn sessions_world(seed: u64) -> Option<String> {

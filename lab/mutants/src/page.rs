@@ -67,7 +67,7 @@ These *finders* (`lab/mutants/finders`) look for them:
 | `member histories`, `snapshot transfers` | one member: its log, its clock and its peers (`crates/jangada/tests`) |
 | `store copies` | the store alone, with crashes, lost chunks and compactions (`crates/kv/tests/harness`) |
 | `store watchers`, `store histories` | the store's watches; its leases and users |
-| `tally world`, `sessions world`, `store world`, `store world with slow syncs` | whole members in these [worlds of the simulator](simulation.md#run-the-simulator) |
+| `tally world`, `tally world with late messages`, `sessions world`, `store world`, `store world with slow syncs` | whole members in these [worlds of the simulator](simulation.md#run-the-simulator) |
 | `sharded histories`, `sharded world` | hosts with [many groups](simulation.md#many-groups), under scripts and under seeds |
 
 Where seeds decide, results are medians of three starts. Seconds are CPU time of one thread.
