@@ -24,7 +24,7 @@ pub struct Identity {
 pub struct Options {
     /// The size of the first segment in bytes, rounded up to sectors.
     pub segment_bytes_min: u64,
-    /// Segments double up to this size in bytes.
+    /// Under heavy writes, segments grow up to this size in bytes.
     pub segment_bytes_max: u64,
     /// The size in bytes above which a log with several groups asks them to persist their state,
     /// and rewrites the entries that keep its oldest segment in use. The log exceeds this by more

@@ -7,12 +7,16 @@
 use std::io;
 
 use crate::disk::{Disk, File};
-use crate::error::WalError;
+use crate::error::{WalError, is_full};
 use crate::written;
 
 /// The most zeros between two syncs of a spare. A sync of the log may have to wait for one such
 /// piece, so this bounds the delay that preallocation adds to a write.
 pub(crate) const PIECE_BYTES_MAX: u64 = 1 << 20;
+
+/// A released file is not reused for a spare if it is more than this many times as long. Otherwise
+/// the files of one busy hour would stay for ever.
+const OVERSIZE_FACTOR: u64 = 2;
 
 /// The buffer from which spares are filled. One write refers to it several times.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -24,6 +28,8 @@ pub struct Preallocation {
     /// Released files that are not needed for reuse.
     pub(crate) remove: Vec<String>,
     pub(crate) make: Option<SpareRequest>,
+    /// For a new file in place of a released one that is too long.
+    pub(crate) unused_name: String,
 }
 
 /// The description of a spare to make.
@@ -77,26 +83,44 @@ impl Preallocation {
     }
 
     fn try_run<D: Disk>(self, disk: &D) -> io::Result<Option<Spare>> {
-        for name in &self.remove {
-            match disk.remove(name) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed?,
-            }
-        }
+        self.remove.iter().try_for_each(|name| remove(disk, name))?;
         let Some(make) = self.make else { return Ok(None) };
-        match make.run(disk) {
-            Ok((spare, _)) => Ok(Some(spare)),
-            Err(error) => {
-                // A partial file would use scarce space. If removing it fails, the next opening
-                // finds it.
-                let _ = disk.remove(&make.name);
-                Err(error)
+        if make.is_oversized(disk)? {
+            let new = SpareRequest { name: self.unused_name, origin: SegmentSource::New, ..make };
+            match new.run_or_remove(disk) {
+                Ok(spare) => return remove(disk, &make.name).map(|()| Some(spare)),
+                // The released file needs no new space.
+                Err(error) if is_full(&error) => {}
+                Err(error) => return Err(error),
             }
         }
+        make.run_or_remove(disk).map(Some)
+    }
+}
+
+fn remove<D: Disk>(disk: &D, name: &str) -> io::Result<()> {
+    match disk.remove(name) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
 }
 
 impl SpareRequest {
+    fn is_oversized<D: Disk>(&self, disk: &D) -> io::Result<bool> {
+        if self.origin == SegmentSource::New {
+            return Ok(false);
+        }
+        match disk.open(&self.name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            opened => Ok(opened?.length()? > OVERSIZE_FACTOR * self.bytes),
+        }
+    }
+
+    /// A partial file would use scarce space. If removing it fails, the next opening finds it.
+    fn run_or_remove<D: Disk>(&self, disk: &D) -> io::Result<Spare> {
+        self.run(disk).map(|(spare, _)| spare).inspect_err(|_| drop(disk.remove(&self.name)))
+    }
+
     /// Creates or opens the file, makes it read as zeros, and makes both durable.
     pub(crate) fn run<D: Disk>(&self, disk: &D) -> io::Result<(Spare, D::File)> {
         let file = match self.origin {

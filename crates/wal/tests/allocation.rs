@@ -118,3 +118,22 @@ fn a_file_is_not_allocated_beyond_the_free_space() {
     assert!(!file.allocate(1 << 62).expect("it declines without an error"));
     assert_eq!(std::fs::read(folder.path().join("spare")).expect("it exists"), b"old");
 }
+
+#[test]
+fn spares_follow_the_rate_of_writes_up_and_down() {
+    let disk = MemoryDisk::default();
+    let mut wal = create(&disk, Options::default());
+    let mut spare_mib_after = |rounds, batches, payload_bytes| {
+        for _ in 0..rounds {
+            wal.purge(wal.last_log_id(), &configuration()).expect("the disk works");
+            append(&disk, &mut wal, batches, payload_bytes);
+        }
+        let names = disk.list().expect("it exists").into_iter();
+        let spares = names.filter(|name| name.starts_with("spare-"));
+        let length = |name: String| disk.open(&name).and_then(|file| file.length());
+        spares.map(|name| length(name).expect("it was listed")).max().expect("there are some") >> 20
+    };
+    assert!(spare_mib_after(1, 128, 64 << 10) <= 2, "a burst of 8 MiB");
+    assert!(spare_mib_after(12, 128, 64 << 10) >= 16, "a lasting load");
+    assert!(spare_mib_after(80, 500, 3000) <= 8, "small writes");
+}

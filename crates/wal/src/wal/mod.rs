@@ -86,8 +86,10 @@ pub struct Wal<D: Disk> {
     pending: Pending,
     /// Whether a write or sync has failed (invariant 7).
     poisoned: bool,
-    /// The size of the next spare. It doubles when a segment fills up, and shrinks on a full disk.
+    /// The size of the next spare. It follows `filled_bytes`, and shrinks on a full disk.
     segment_bytes: u64,
+    /// How much of the segments recent batches have filled. Each batch lets it decay.
+    filled_bytes: u64,
     /// Prepared files that can become segments.
     spares: Vec<Spare>,
     /// Released files, which can become spares or be removed.
@@ -187,10 +189,10 @@ impl<D: Disk> Wal<D> {
         let mut header = encode(&self.groups, parts)?;
         let end = self.next.lsn.offset + header.sizes().batch();
         let capacity = self.capacity.min(OFFSET_MAX);
+        self.note_filled(header.sizes().batch());
         if end > capacity {
             self.roll(priority, &mut header, parts)?;
-            let doubled = self.segment_bytes.saturating_mul(2);
-            self.segment_bytes = doubled.min(sectors(self.options.segment_bytes_max));
+            self.resize_spares();
             return Ok(());
         }
         let crc = header.seal(&self.next, self.next.lsn);

@@ -262,6 +262,7 @@ impl<D: Disk> Wal<D> {
         let mut wal = Wal {
             disk,
             segment_bytes,
+            filled_bytes: 0,
             options,
             entropy,
             identity,

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use super::{BatchPriority, Pending, Space, Wal};
+use super::{BLOCK_BYTES, BatchPriority, Pending, Space, Wal};
 use crate::disk::Disk;
 use crate::error::{WalError, is_full};
 use crate::layout::{sectors, spare_name, spare_number};
@@ -35,6 +35,17 @@ const PIECE_BYTES_MIN: u64 = 256 << 10;
 /// How many of the newest batches decide whether a spare is only allocated. A few large batches
 /// among small ones do not, and a lasting change of the load does within a few segments.
 const RECENT_BATCHES: usize = 256;
+
+/// About how many of the newest batches make up the rate of writes. They are the log's clock: each
+/// takes a sync, and under load they grow larger rather than more frequent.
+const RATE_BATCHES: u64 = 4096;
+
+/// A spare has what those batches have filled, divided by this number. So under a steady load it
+/// lasts for a thousand syncs, and a burst leaves two spares of a quarter of its size.
+const SPARE_PART: u64 = 4;
+
+/// A spare has room for this many batches like the last. One that fits none must wait for a file.
+const SPARE_BATCHES_MIN: u64 = 4;
 
 /// The least size of a segment with several groups, as a multiple of its header. The header grows
 /// with the number of groups, and must not fill small segments.
@@ -94,7 +105,7 @@ impl<D: Disk> Wal<D> {
             return None;
         }
         self.preparing = true;
-        Some(Preallocation { remove, make })
+        Some(Preallocation { remove, make, unused_name: self.new_spare_name() })
     }
 
     /// Accepts the result of the [`Preallocation`] in progress.
@@ -131,9 +142,10 @@ impl<D: Disk> Wal<D> {
         let piece_bytes = (PIECE_BATCHES * batch_bytes).next_power_of_two();
         let least = if self.spares.is_empty() { PIECE_BYTES_MAX } else { PIECE_BYTES_MIN };
         let piece_bytes = piece_bytes.clamp(least, PIECE_BYTES_MAX);
-        let (name, origin) = match self.recycled.pop() {
-            Some(name) => (name, SegmentSource::Recycled),
-            None => (self.new_spare_name(), SegmentSource::New),
+        // The oldest first, so that none of an earlier size stays.
+        let (name, origin) = match self.recycled.is_empty() {
+            false => (self.recycled.remove(0), SegmentSource::Recycled),
+            true => (self.new_spare_name(), SegmentSource::New),
         };
         let zeroing = self.next_zeroing();
         let bytes = if self.groups.is_shared() {
@@ -148,6 +160,20 @@ impl<D: Disk> Wal<D> {
     fn segment_bytes_min(&self) -> u64 {
         let headers = if self.groups.is_shared() { SEGMENT_HEADERS_MIN } else { 0 };
         sectors(self.options.segment_bytes_min).max(headers * self.opening_bytes)
+    }
+
+    /// Notes what a batch fills of a segment.
+    pub(super) fn note_filled(&mut self, bytes: u64) {
+        self.filled_bytes = self.filled_bytes - self.filled_bytes / RATE_BATCHES + bytes;
+    }
+
+    /// Lets the size of the next spares follow the rate of writes, once a segment has filled up. It
+    /// at most doubles, since it may have shrunk for lack of space.
+    pub(super) fn resize_spares(&mut self) {
+        let least = SPARE_BATCHES_MIN * self.last_batch_bytes().max(BLOCK_BYTES);
+        let wanted = (self.filled_bytes / SPARE_PART).max(least);
+        let bytes = wanted.min(2 * self.segment_bytes).max(self.options.segment_bytes_min);
+        self.segment_bytes = sectors(bytes.min(self.options.segment_bytes_max));
     }
 
     /// Notes the bytes of a batch's entries, from which the preparation of spares follows.
