@@ -137,6 +137,12 @@ async fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
     value.and_then(|value| value.parse().ok()).expect("the member has this metric")
 }
 
+/// Which of the two kinds they are depends on the file system.
+async fn engine_reads(cluster: &Cluster) -> u64 {
+    metric(cluster, 0, "jangada_value_cache_misses_total").await
+        + metric(cluster, 0, "jangada_value_inline_reads_total").await
+}
+
 #[test]
 fn a_member_caches_only_the_values_that_are_read_again() {
     run(LIMIT, async {
@@ -147,12 +153,12 @@ fn a_member_caches_only_the_values_that_are_read_again() {
         cluster.terminate(0).await;
         cluster.start_all().await;
         let mut client = cluster.client(0);
-        for at in [0, 1, 2, 2, 2, 2] {
+        for at in [0, 1].into_iter().chain([2; 50]) {
             assert!(client.get_key(&key(at)).await.expect("it serves") == Some(value(at)));
         }
         let cached = metric(&cluster, 0, "jangada_value_cache_bytes").await;
         assert_eq!(cached / value(2).len() as u64, 1);
-        assert_eq!(metric(&cluster, 0, "jangada_value_cache_misses_total").await, 4);
+        assert!(engine_reads(&cluster).await < 50);
     });
 }
 
@@ -171,8 +177,8 @@ fn values_beyond_the_memory_budget_are_served_from_the_file() {
                 pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
             let kvs = client.range(all).await.expect("it serves").kvs;
             assert!(kvs.iter().map(|kv| &kv.value).eq(&Vec::from_iter((0..KEYS).map(value))));
-            assert!(metric(&cluster, 0, "jangada_value_cache_misses_total").await > 25);
-            // These are second reads, which fill the cache.
+            assert!(engine_reads(&cluster).await > 25);
+            // These are second reads, which may fill the cache.
             for at in 0..KEYS {
                 let (key, value) = (key(at), value(at));
                 if at % 2 == 0 {

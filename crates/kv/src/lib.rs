@@ -64,7 +64,7 @@ pub use engine::file::{
     rename_corrupt_file, request_verification,
 };
 pub use engine::import::{Import, ImportError, ImportMetadata, Imported};
-pub use engine::value_log::{Folder, ValueLogOptions};
+pub use engine::value_log::{Folder, ValueFile, ValueLogOptions};
 pub use engine::written::FileKind;
 pub use engine::{EngineError, IoCause, Storage};
 pub use index::visits::visited_records;

@@ -290,3 +290,22 @@ mutants:
   - file: crates/kv/src/store/apply.rs
     before: if self.auth().is_enabled() {
     after: if false {
+
+- name: missed_inline_read_counts_as_done
+  bug: A value that is not in the page cache is returned empty
+  finders: [store histories, store world]
+  edits:
+  - file: crates/kv/src/store/range.rs
+    before: self.read_located(DiskAccess::Forbidden).is_ok()
+    after: "{ drop(self.read_located(DiskAccess::Forbidden)); self.located.clear(); true }"
+
+- name: inline_read_drops_its_values
+  bug: A value that is in the page cache is returned empty
+  finders: [store histories, store world]
+  edits:
+  - file: crates/kv/src/store/range.rs
+    before: stored.offer(&message, access);
+    after: |
+      if access == DiskAccess::Forbidden {
+          continue;
+      }

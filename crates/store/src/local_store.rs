@@ -176,9 +176,16 @@ impl Application for LocalStore {
             .family(
                 "jangada_value_cache_misses_total",
                 Kind::Counter,
-                "Newest values that were read from the storage engine.",
+                "Newest values that were read from the storage engine on a thread that may wait.",
             )
             .sample(&[], cache.misses);
+        exposition
+            .family(
+                "jangada_value_inline_reads_total",
+                Kind::Counter,
+                "Newest values that were read from the page cache without a change of threads.",
+            )
+            .sample(&[], cache.inline_reads);
     }
 }
 

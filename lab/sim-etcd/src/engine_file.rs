@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use jangada_kv::ValueFile;
 use jangada_sim::{DiskHandle, SimFile};
 use jangada_wal::File;
 use redb::StorageBackend;
@@ -11,6 +12,10 @@ use redb::StorageBackend;
 /// for everything else that its disk has to write, and a disk of 100 MB/s takes 5 ms for this much.
 const UNSYNCED_BYTES_MAX: u64 = 512 << 10;
 
+/// A file's inline reads succeed this many times in a row, and then miss the page cache as often. A
+/// request may try several times before it changes threads.
+const INLINE_STREAK: u64 = 5;
+
 /// Adapts a file of a [`SimDisk`](jangada_sim::SimDisk) to the storage engine. A write fails, and
 /// with it the run, if the unsynced ones would hold up the log.
 #[derive(Debug)]
@@ -18,6 +23,7 @@ pub struct EngineFile {
     file: SimFile,
     /// The bytes written since the last sync.
     unsynced_bytes: AtomicU64,
+    inline_reads: AtomicU64,
 }
 
 impl EngineFile {
@@ -26,7 +32,18 @@ impl EngineFile {
     /// # Errors
     /// If the process has ended.
     pub fn open(disk: &DiskHandle, name: &str) -> io::Result<EngineFile> {
-        Ok(EngineFile { file: disk.open_or_create(name)?, unsynced_bytes: 0.into() })
+        Ok(EngineFile {
+            file: disk.open_or_create(name)?,
+            unsynced_bytes: 0.into(),
+            inline_reads: 0.into(),
+        })
+    }
+}
+
+impl ValueFile for EngineFile {
+    fn try_read(&self, offset: u64, out: &mut [u8]) -> bool {
+        let streak = self.inline_reads.fetch_add(1, Ordering::Relaxed) / INLINE_STREAK;
+        streak.is_multiple_of(2) && self.read(offset, out).is_ok()
     }
 }
 

@@ -7,7 +7,8 @@ use bytes::{Bytes, BytesMut};
 use jangada::driver::{Bound, Overshoot};
 use jangada_kv::{
     COMMAND_VERSION, Command, EngineError, EngineWriter, Folder, Options, ReadHandle, Replacement,
-    StepResult, Storage, StorageBackend, ValueLogOptions, WriteHandle, in_smallest_pieces,
+    StepResult, Storage, StorageBackend, ValueFile, ValueLogOptions, WriteHandle,
+    in_smallest_pieces,
 };
 use jangada_raft::NodeId;
 use jangada_sim::application::joining::Joining;
@@ -156,13 +157,13 @@ impl Folder for SimFolder {
         Ok(self.0.list()?.iter().filter_map(own).collect())
     }
 
-    fn create(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+    fn create(&self, name: &str) -> io::Result<Box<dyn ValueFile>> {
         self.0.create(&format!("{VALUES_PREFIX}{name}"))?;
         self.0.sync_directory().map_err(io::Error::other)?;
         self.open(name)
     }
 
-    fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+    fn open(&self, name: &str) -> io::Result<Box<dyn ValueFile>> {
         Ok(in_smallest_pieces(EngineFile::open(&self.0, &format!("{VALUES_PREFIX}{name}"))?))
     }
 

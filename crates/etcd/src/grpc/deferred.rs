@@ -354,22 +354,32 @@ impl<'a, B: MemberApi> ResponseBuilder<'a, B> {
     /// disk reads once they need one.
     async fn step(&mut self, mut slices: RangeSlices) -> Result<(RangeSlices, Keys), KvError> {
         let store = self.context.api.store();
+        let is_early = self.bytes < READ_AT_ONCE_BYTES;
         if !self.needs_disk {
-            let loaded;
-            if self.inline_slices > 0 {
+            let keys;
+            if is_early && self.inline_slices > 0 {
                 self.inline_slices -= 1;
-                loaded = slices.next_in_memory(store);
+                keys = slices.next_in_memory(store).map(|kvs| kvs.map(Keys::Loaded));
             } else {
                 let store = store.clone();
-                let read = move || (next_in_memory(&mut slices, &store), slices);
-                (loaded, slices) = self.context.compute(read).await;
+                let read = move || {
+                    let keys = match is_early {
+                        true => {
+                            next_in_memory(&mut slices, &store).map(|kvs| kvs.map(Keys::Loaded))
+                        }
+                        false => {
+                            slices.next_parts_in_memory(&store).map(|all| all.map(Keys::Parts))
+                        }
+                    };
+                    (keys, slices)
+                };
+                (keys, slices) = self.context.compute(read).await;
             }
-            match loaded {
-                Some(kvs) => return Ok((slices, Keys::Loaded(kvs?))),
+            match keys {
+                Some(keys) => return Ok((slices, keys?)),
                 None => self.needs_disk = true,
             }
         }
-        let is_early = self.bytes < READ_AT_ONCE_BYTES;
         let read = move |store: &ReadHandle| {
             let keys = match is_early {
                 true => Keys::Loaded(slices.next(store)?),
@@ -389,13 +399,11 @@ impl<'a, B: MemberApi> ResponseBuilder<'a, B> {
     ) -> Result<(), Interrupted> {
         let (length, memory) = (message.bytes(), message.memory_bytes());
         let parts = match keys {
-            Keys::Loaded(kvs) if self.bytes < READ_AT_ONCE_BYTES => {
+            Keys::Loaded(kvs) => {
                 message.key_values(field, kvs);
                 self.bytes += message.bytes() - length;
                 Vec::new()
             }
-            Keys::Loaded(kvs) if kvs.is_empty() => Vec::new(),
-            Keys::Loaded(kvs) => vec![kvs.into()],
             Keys::Parts(parts) => parts,
         };
         for part in parts {

@@ -114,10 +114,10 @@ impl Piece {
             Piece::Encoded(bytes) => return Ok(bytes),
             Piece::Rows(field, part, memory) => (field, part, memory),
         };
-        let encoded = match part.needs_disk() {
-            true => context.read_from_disk(move |store| part.encode(field, store)).await,
-            false => part.encode(field, context.api.store()),
-        }?;
+        let encoded = match part.encode_in_memory(field) {
+            Some(encoded) => encoded,
+            None => context.read_from_disk(move |store| part.encode(field, store)).await?,
+        };
         Ok(match memory {
             Some(memory) => memory.attach(encoded),
             None => encoded,
@@ -220,6 +220,10 @@ impl EncodedResponse {
             EncodedResponse::Pieces(pieces) => {
                 let mut all = BytesMut::with_capacity(pieces.iter().map(Piece::len).sum());
                 for piece in pieces {
+                    // A long list must not hold up the thread.
+                    if piece.needs_disk() {
+                        tokio::task::yield_now().await;
+                    }
                     all.put_slice(&piece.encode(context).await?);
                 }
                 all.freeze()

@@ -189,7 +189,8 @@ pub(crate) fn put_varint(buffer: &mut Vec<u8>, mut number: u64) {
     buffer.push(number as u8);
 }
 
-fn varint(rest: &mut &[u8]) -> Result<u64, RowError> {
+#[inline]
+pub(crate) fn varint(rest: &mut &[u8]) -> Result<u64, RowError> {
     let mut number = 0u64;
     for shift in (0..64).step_by(7) {
         let (&byte, tail) = rest.split_first().ok_or(RowError::Message)?;

@@ -12,9 +12,8 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
-use redb::StorageBackend;
 
-use super::value_log::{BLOCK_BYTES, Folder, failed_sync};
+use super::value_log::{BLOCK_BYTES, Folder, ValueFile, failed_sync};
 use super::written::FileKind;
 use super::{EngineError, io_error};
 
@@ -71,13 +70,13 @@ struct State {
 #[derive(Clone)]
 struct File {
     /// Stays open, so that removing it does not wait until its space is free.
-    handle: Arc<dyn StorageBackend>,
+    handle: Arc<dyn ValueFile>,
     bytes: u64,
 }
 
 /// A file that is being written.
 pub(crate) struct CheckpointFile {
-    handle: Arc<dyn StorageBackend>,
+    handle: Arc<dyn ValueFile>,
     pub(crate) checkpoint: Checkpoint,
 }
 
@@ -92,7 +91,7 @@ impl CheckpointFiles {
             let number =
                 name.strip_prefix(PREFIX).and_then(|hex| u64::from_str_radix(hex, 16).ok());
             let Some(number) = number.filter(|number| name_of(*number) == *name) else { continue };
-            let handle: Arc<dyn StorageBackend> = folder.open(name)?.into();
+            let handle: Arc<dyn ValueFile> = folder.open(name)?.into();
             state.files.insert(number, File { bytes: handle.len()?, handle });
             state.last_number = state.last_number.max(number);
         }

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 
 use super::closer::LastHandle;
 use super::redb_engine::RedbEngine;
-use super::value_log::{Folder, SUSPECT};
+use super::value_log::{Folder, SUSPECT, ValueFile};
 use super::written::FileKind;
 use super::{EngineError, Storage};
 
@@ -81,7 +81,7 @@ fn read_ahead(path: &Path) -> io::Result<()> {
 struct OpenFolder(File);
 
 impl OpenFolder {
-    fn file(&self, name: &str, flags: OFlags) -> rustix::io::Result<Box<dyn StorageBackend>> {
+    fn file(&self, name: &str, flags: OFlags) -> rustix::io::Result<Box<dyn ValueFile>> {
         let flags = flags | OFlags::RDWR | OFlags::CLOEXEC;
         let file = rustix::fs::openat(&self.0, name, flags, Mode::RUSR | Mode::WUSR)?;
         let file = Arc::new(File::from(file));
@@ -95,7 +95,7 @@ impl Folder for OpenFolder {
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }
 
-    fn create(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+    fn create(&self, name: &str) -> io::Result<Box<dyn ValueFile>> {
         let file = self.file(name, OFlags::CREATE | OFlags::EXCL).map_err(|error| match error {
             // The open files may be the last copy, so the member must go on serving them.
             Errno::NOENT => io::Error::new(io::ErrorKind::StorageFull, "the data was deleted"),
@@ -105,7 +105,7 @@ impl Folder for OpenFolder {
         Ok(file)
     }
 
-    fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+    fn open(&self, name: &str) -> io::Result<Box<dyn ValueFile>> {
         Ok(self.file(name, OFlags::empty())?)
     }
 
@@ -131,6 +131,22 @@ impl Folder for OpenFolder {
 /// A segment or a checkpoint. Unlike redb's own backend, it takes no lock.
 #[derive(Debug)]
 struct PlainFile(Arc<File>);
+
+impl ValueFile for PlainFile {
+    /// Linux has `RWF_NOWAIT` since 4.14, but not on every file system. See preadv2(2).
+    #[cfg(target_os = "linux")]
+    fn try_read(&self, offset: u64, out: &mut [u8]) -> bool {
+        use rustix::io::{ReadWriteFlags, preadv2};
+        let bytes = out.len();
+        let buffers = &mut [io::IoSliceMut::new(out)];
+        preadv2(&*self.0, buffers, offset, ReadWriteFlags::NOWAIT) == Ok(bytes)
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn try_read(&self, _: u64, _: &mut [u8]) -> bool {
+        false
+    }
+}
 
 impl StorageBackend for PlainFile {
     fn len(&self) -> io::Result<u64> {
@@ -284,7 +300,7 @@ fn next_piece_bytes(piece_bytes: u64, bytes: u64, took: Duration) -> u64 {
 }
 
 /// For simulation: syncs after every 256 KiB, as [`open_file`] does on a slow disk.
-pub fn in_smallest_pieces(backend: impl StorageBackend) -> Box<dyn StorageBackend> {
+pub fn in_smallest_pieces(backend: impl ValueFile) -> Box<dyn ValueFile> {
     Box::new(InPieces::new(backend, PIECE_BYTES_MIN))
 }
 
@@ -324,6 +340,12 @@ impl<B> InPieces<B> {
 
     fn of_file(backend: B, file: Arc<File>) -> InPieces<B> {
         InPieces { _file: LastHandle(Some(file)), ..InPieces::new(backend, PIECE_BYTES_MAX) }
+    }
+}
+
+impl<B: ValueFile> ValueFile for InPieces<B> {
+    fn try_read(&self, offset: u64, out: &mut [u8]) -> bool {
+        self.backend.try_read(offset, out)
     }
 }
 

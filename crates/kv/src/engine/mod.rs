@@ -13,6 +13,7 @@ mod merkle_tree;
 mod overlay;
 mod page_checksums;
 pub(crate) mod pointer;
+pub(crate) mod pointer_cache;
 pub(crate) mod redb_engine;
 pub(crate) mod table_stats;
 pub(crate) mod usage;
@@ -29,6 +30,7 @@ use crate::auth::{Auth, AuthRow};
 use crate::data::command::{Alarm, MemberAttributes};
 use crate::data::lease::Lease;
 use crate::data::row::{Revision, RowError, RowKey};
+use crate::index::key_index::Content;
 use checkpoint::Checkpoint;
 use pointer::{Pointer, Stored};
 use table_stats::TableStats;
@@ -82,6 +84,10 @@ pub(crate) struct Meta {
 pub(crate) trait Engine: Send + Sync {
     /// The committed state, which later commits do not change.
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, EngineError>;
+    /// The put at `revision`, if its pointer into the value log is cached. It reads no file.
+    fn locate(&self, revision: Revision) -> Option<StoredRow>;
+    /// The memory of the cached pointers.
+    fn pointer_cache_bytes(&self) -> u64;
     /// Starts a transaction. At most one exists at a time.
     fn begin(&self) -> Result<Box<dyn Transaction>, EngineError>;
     /// Reopens the file for reading after the disk has filled up.
@@ -124,8 +130,9 @@ pub(crate) enum Table {
 pub(crate) enum FoundRow {
     /// The row's message, which has passed its checksum.
     Message(Vec<u8>),
-    /// The row is in the value log, and is not read yet.
-    Stored(StoredRow),
+    /// The row is in the value log, and is not read yet. The content lacks the value, but is
+    /// enough for filters and sorts.
+    Stored(StoredRow, Content),
 }
 
 /// A consistent view of the engine. The file keeps its pages for as long as it exists.
@@ -368,6 +375,14 @@ pub(crate) struct Unavailable;
 impl Engine for Unavailable {
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, EngineError> {
         Err(EngineError::Unavailable)
+    }
+
+    fn locate(&self, _: Revision) -> Option<StoredRow> {
+        None
+    }
+
+    fn pointer_cache_bytes(&self) -> u64 {
+        0
     }
 
     fn begin(&self) -> Result<Box<dyn Transaction>, EngineError> {

@@ -31,6 +31,13 @@ pub(crate) struct Location {
     pub(crate) bytes: u32,
 }
 
+impl Location {
+    /// The offset after the row.
+    pub(crate) fn end(self) -> u64 {
+        u64::from(self.offset) + u64::from(self.bytes)
+    }
+}
+
 /// Stands in the table for a row that is in the value log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Pointer<'a> {

@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::fmt;
 use std::io;
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -22,6 +22,7 @@ use super::guard::{Guarded, guarded, verified};
 use super::overlay::{Overlay, closed};
 use super::page_checksums::{PageChecksums, Purpose, reading_for, unwind_in_snapshot};
 use super::pointer::{Pointer, Stored};
+use super::pointer_cache::{BLOCK_ROWS, CachedPointer, PointerCache};
 use super::table_stats::TableStats;
 use super::usage::Usage;
 use super::value_log::{Appender, ReadAhead, Segments, StoredRow, ValueLog};
@@ -34,6 +35,7 @@ use crate::auth::{Auth, AuthRow};
 use crate::data::command::{Alarm, AlarmKind, MemberAttributes, decode_member, member_body};
 use crate::data::lease::{Lease, LeaseUid};
 use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, checksum, decode_message, unseal};
+use crate::index::key_index::Content;
 
 /// The version of the tables and their contents.
 pub(crate) const FORMAT_VERSION: u64 = 3;
@@ -41,6 +43,10 @@ pub(crate) const FORMAT_VERSION: u64 = 3;
 /// The size of redb's page cache. It is small, because rows are only appended, so that few pages
 /// are hot. Half of it must hold a commit's pages, or redb writes them twice.
 const CACHE_BYTES: usize = 6 << 20;
+
+/// The most blocks that one search adds to the pointer cache. It bounds the wasted work if the
+/// cache is too small for a list.
+const LOADED_BLOCKS_MAX: usize = 16;
 
 /// The rows, by row key. The name is etcd's.
 const KEY: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("key");
@@ -83,6 +89,7 @@ pub(crate) struct RedbEngine {
 struct Values {
     log: Arc<ValueLog>,
     committed: Mutex<Committed>,
+    pointers: Arc<PointerCache>,
 }
 
 /// The state of the value log as of the last commit.
@@ -129,6 +136,9 @@ struct RedbSnapshot {
     /// Keeps the segments open that the transaction's rows point into.
     segments: Segments,
     read_ahead: RefCell<ReadAhead>,
+    pointers: Arc<PointerCache>,
+    /// The pointer cache's generation, from before the transaction began.
+    generation: u64,
     _counted: Arc<()>,
 }
 
@@ -138,6 +148,8 @@ struct RedbTransaction {
     /// Writes large rows to the value log.
     appender: Appender,
     usage: TableUsage,
+    /// The pointers that the commit adds to the cache; `None` if it replaces the table.
+    appended: Option<Vec<CachedPointer>>,
 }
 
 /// When the pages of a file are verified.
@@ -184,8 +196,9 @@ impl RedbEngine {
                 let transaction = Guarded::new(begin_write(&self.database)?);
                 let (values, committed) = (Arc::clone(&self.values), self.values.lock());
                 let appender = Appender::new(Arc::clone(&values.log), committed.head, kind);
-                let usage = committed.usage.clone();
-                let transaction = RedbTransaction { transaction, values, appender, usage };
+                let (usage, appended) = (committed.usage.clone(), Some(Vec::new()));
+                let transaction =
+                    RedbTransaction { transaction, values, appender, usage, appended };
                 Ok(Box::new(transaction) as Box<dyn Transaction>)
             }
             Access::Read => Err(EngineError::Unavailable),
@@ -301,7 +314,7 @@ impl Values {
     fn new(log: Arc<ValueLog>, rows: Usage) -> Arc<Values> {
         let usage = TableUsage { rows, staged: Usage::default() };
         let committed = Mutex::new(Committed { segments: log.segments(), usage, head: None });
-        Arc::new(Values { log, committed })
+        Arc::new(Values { log, committed, pointers: Arc::default() })
     }
 
     /// Gives new snapshots the present list of segments. Call it before a commit that adds
@@ -348,6 +361,7 @@ fn database(backend: impl StorageBackend) -> Result<Guarded<Database>, EngineErr
 impl Engine for RedbEngine {
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, EngineError> {
         guarded(|| {
+            let generation = self.values.pointers.generation();
             // The lock ties the segments to the transaction's state.
             let committed = self.values.lock();
             let transaction = self.database.begin_read().map_err(transaction_error)?;
@@ -356,10 +370,23 @@ impl Engine for RedbEngine {
                 log: Arc::clone(&self.values.log),
                 segments: Arc::clone(&committed.segments),
                 read_ahead: RefCell::default(),
+                pointers: Arc::clone(&self.values.pointers),
+                generation,
                 _counted: Arc::clone(&self.snapshots),
             };
             Ok(Box::new(snapshot) as Box<dyn Snapshot>)
         })
+    }
+
+    fn locate(&self, revision: Revision) -> Option<StoredRow> {
+        let (pointer, segment) = self.values.pointers.get(revision)?;
+        let (row_key, target) =
+            (RowKey::new(revision, false), (pointer.location, pointer.checksum));
+        Some(StoredRow::new(&self.values.log, Some(segment), row_key, target))
+    }
+
+    fn pointer_cache_bytes(&self) -> u64 {
+        self.values.pointers.bytes()
     }
 
     fn begin(&self) -> Result<Box<dyn Transaction>, EngineError> {
@@ -414,6 +441,7 @@ impl Snapshot for RedbSnapshot {
     ) -> Result<Vec<FoundRow>, EngineError> {
         self.read(|| {
             let table = self.transaction.open_table(KEY).map_err(table_error)?;
+            let mut loaded_blocks = 0;
             let find = |revision| {
                 let row_key = RowKey::new(revision, false);
                 let row = table.get(row_key.as_bytes()).map_err(storage_error)?;
@@ -423,9 +451,14 @@ impl Snapshot for RedbSnapshot {
                         Ok(message) => FoundRow::Message(message.to_vec()),
                         Err(error) => return Err(EngineError::corrupted(revision, error)),
                     },
-                    Stored::Pointer(pointer) => {
-                        let (log, segments) = (&self.log, &self.segments);
-                        FoundRow::Stored(StoredRow::new(log, segments, row_key, &pointer))
+                    Stored::Pointer(Pointer { location, checksum, row, .. }) => {
+                        if loaded_blocks < LOADED_BLOCKS_MAX {
+                            loaded_blocks += usize::from(self.cache_around(&table, revision)?);
+                        }
+                        let segment = self.segments.get(&location.segment).cloned();
+                        let stored =
+                            StoredRow::new(&self.log, segment, row_key, (location, checksum));
+                        FoundRow::Stored(stored, Content::of(&row))
                     }
                 })
             };
@@ -548,6 +581,30 @@ impl RedbSnapshot {
         reading_for(Purpose::Snapshot, || guarded(act)).inspect_err(|error| self.report(error))
     }
 
+    /// Caches the pointers on both sides of `revision`, which mostly are in the same page of the
+    /// table. Returns false if they are cached already.
+    fn cache_around(
+        &self,
+        table: &impl ReadableTable<&'static [u8], &'static [u8]>,
+        revision: Revision,
+    ) -> Result<bool, EngineError> {
+        let Some(gap) = self.pointers.gap_at(revision) else { return Ok(false) };
+        let (middle, mut pointers) = (RowKey::new(revision, false), Vec::with_capacity(BLOCK_ROWS));
+        let before = table.range::<&[u8]>(..middle.as_bytes()).map_err(storage_error)?;
+        let after = table.range::<&[u8]>(middle.as_bytes()..).map_err(storage_error)?;
+        for row in before.rev().take(BLOCK_ROWS / 2).chain(after.take(BLOCK_ROWS / 2)) {
+            let (row_key, stored) = row.map_err(storage_error)?;
+            if let Stored::Pointer(pointer) = Stored::decode(row_key.value(), stored.value())? {
+                pointers.push(CachedPointer::of(row_key.value(), &pointer));
+            }
+        }
+        pointers.retain(|pointer| gap.contains(&pointer.revision));
+        pointers.sort_unstable_by_key(|pointer| pointer.revision);
+        self.pointers.insert(self.generation, &pointers, &self.segments);
+        self.pointers.shrink_to(self.log.pointer_cache_bytes_max.load(Ordering::Relaxed));
+        Ok(true)
+    }
+
     fn auth(&self) -> Result<Auth, EngineError> {
         let table = self.transaction.open_table(AUTH).map_err(table_error)?;
         let mut rows = Vec::new();
@@ -570,6 +627,7 @@ impl Transaction for RedbTransaction {
     ) -> Result<(), EngineError> {
         guarded(|| {
             let usage = self.usage.of(table);
+            let mut appended = self.appended.as_mut().filter(|_| table == Table::Rows);
             let mut table = self.transaction.open_table(definition(table)).map_err(table_error)?;
             let mut cursor =
                 table.upper_bound_mut(Bound::<&[u8]>::Unbounded).map_err(storage_error)?;
@@ -581,6 +639,9 @@ impl Transaction for RedbTransaction {
                     pointer.encode_sealed(&row_key, &mut buffer);
                     stored = &buffer;
                     usage.add(pointer.location, stored.len());
+                    if let Some(appended) = &mut appended {
+                        appended.push(CachedPointer::of(row_key.as_bytes(), &pointer));
+                    }
                 }
                 cursor.insert_before(row_key.as_bytes(), stored).map_err(cursor_error)?;
             }
@@ -644,6 +705,7 @@ impl Transaction for RedbTransaction {
             Ok(())
         })?;
         self.usage.rows = std::mem::take(&mut self.usage.staged);
+        self.appended = None;
         self.set_all(meta)
     }
 
@@ -736,7 +798,7 @@ impl Transaction for RedbTransaction {
     }
 
     fn commit(self: Box<Self>) -> Result<(), EngineError> {
-        let RedbTransaction { transaction, values, mut appender, usage } = *self;
+        let RedbTransaction { transaction, values, mut appender, usage, appended } = *self;
         // The value log is durable before a commit points into it (value log invariant 1).
         appender.sync()?;
         values.publish_segments();
@@ -748,6 +810,12 @@ impl Transaction for RedbTransaction {
             }
             transaction.into_inner().commit().map_err(commit_error)
         })?;
+        let Values { log, pointers, .. } = &*values;
+        match appended {
+            Some(appended) => pointers.insert(pointers.generation(), &appended, &log.segments()),
+            None => pointers.begin_generation(),
+        }
+        pointers.shrink_to(log.pointer_cache_bytes_max.load(Ordering::Relaxed));
         let mut committed = values.lock();
         (committed.usage, committed.head) = (usage, appender.head());
         Ok(())

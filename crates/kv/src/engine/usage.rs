@@ -32,7 +32,7 @@ impl Usage {
         let usage = self.0.entry(location.segment).or_default();
         usage.row_bytes += u64::from(location.bytes);
         usage.pointer_bytes += pointer_bytes as u64;
-        usage.end = usage.end.max(u64::from(location.offset) + u64::from(location.bytes));
+        usage.end = usage.end.max(location.end());
     }
 
     pub(crate) fn remove(

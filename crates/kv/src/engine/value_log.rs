@@ -7,7 +7,8 @@
 //! 1. A row and its segment's name are durable before a commit points to them.
 //! 2. No block is written again once a commit points into it.
 //! 3. A segment is removed only after a commit without a pointer into it. Readers keep it open.
-//! 4. Each read is verified. After a failed one, the next start reads all rows.
+//! 4. Each read is verified. After a failed one, the next start reads all rows. A read that may not
+//!    wait for the disk does not count: its caller repeats it as one that may.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,15 +16,13 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
 use redb::StorageBackend;
 
 use super::checkpoint::CheckpointFiles;
-use super::pointer::{Location, Pointer};
+use super::pointer::Location;
 use super::written::FileKind;
 use super::{EngineError, io_error};
-use crate::data::row::{ROW_CRC_BYTES, Revision, RowError, RowKey, RowView, checksum, unseal};
-use crate::index::key_index::Content;
+use crate::data::row::{ROW_CRC_BYTES, Revision, RowError, RowKey, checksum, unseal};
 
 /// The empty file that asks the next start to read all rows.
 pub(super) const SUSPECT: &str = "verify";
@@ -49,6 +48,22 @@ const SEGMENT_PART: u64 = 32;
 /// No segment takes further rows beyond this size, which keeps offsets well within 32 bits.
 const SEGMENT_BYTES_MAX: u64 = 256 << 20;
 
+/// Whether a read may wait for the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum DiskAccess {
+    #[default]
+    Allowed,
+    /// An *inline* read, on a thread that serves clients. Its errors mean nothing (invariant 4).
+    Forbidden,
+}
+
+/// A file of a [`Folder`].
+pub trait ValueFile: StorageBackend {
+    /// Fills `out` from `offset` on, if the system has these bytes in memory. Returns false if it
+    /// has not, cannot tell, or fails. `out` may then hold anything.
+    fn try_read(&self, offset: u64, out: &mut [u8]) -> bool;
+}
+
 /// The files of the value log, and the index's checkpoints. Writing past a file's end extends it.
 pub trait Folder: Send + Sync {
     /// The files' names.
@@ -61,13 +76,13 @@ pub trait Folder: Send + Sync {
     ///
     /// # Errors
     /// The disk fails. [`io::ErrorKind::StorageFull`] only if no file was created.
-    fn create(&self, name: &str) -> io::Result<Box<dyn StorageBackend>>;
+    fn create(&self, name: &str) -> io::Result<Box<dyn ValueFile>>;
 
     /// Opens a file.
     ///
     /// # Errors
     /// The disk fails.
-    fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>>;
+    fn open(&self, name: &str) -> io::Result<Box<dyn ValueFile>>;
 
     /// Removes a file, ignoring errors. It stays readable while it is open.
     fn remove(&self, name: &str);
@@ -84,7 +99,8 @@ pub trait Folder: Send + Sync {
 /// Which rows go to the value log, and how it is divided.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ValueLogOptions {
-    /// Shorter values stay in the engine's file.
+    /// Shorter values stay in the engine's file, from where no read is inline. So it should equal
+    /// [`Options::out_of_line_bytes_min`](crate::Options).
     pub value_bytes_min: usize,
     /// The length at which a small log starts another segment, in bytes.
     pub segment_bytes_min: u64,
@@ -93,18 +109,26 @@ pub struct ValueLogOptions {
 impl ValueLogOptions {
     /// The defaults.
     pub const DEFAULT: ValueLogOptions =
-        ValueLogOptions { value_bytes_min: 512, segment_bytes_min: 8 << 20 };
+        ValueLogOptions { value_bytes_min: 128, segment_bytes_min: 8 << 20 };
 }
 
 /// An open file of the value log, and its length.
 pub(crate) struct Segment {
-    file: Box<dyn StorageBackend>,
+    file: Box<dyn ValueFile>,
     bytes: AtomicU64,
 }
 
 impl Segment {
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
+    }
+
+    fn read(&self, access: DiskAccess, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        match access {
+            DiskAccess::Allowed => self.file.read(offset, out),
+            DiskAccess::Forbidden if self.file.try_read(offset, out) => Ok(()),
+            DiskAccess::Forbidden => Err(io::ErrorKind::WouldBlock.into()),
+        }
     }
 }
 
@@ -113,6 +137,7 @@ impl Segment {
 /// Use it only for rows that were committed before its first read (invariant 2).
 #[derive(Default)]
 pub(crate) struct ReadAhead {
+    access: DiskAccess,
     segment: u64,
     /// The bytes of the last read. If it was for a single row, `filled` is 0.
     span: Range<u64>,
@@ -141,7 +166,7 @@ impl ReadAhead {
             return Ok(());
         }
         self.span.end = start + out.len() as u64;
-        segment.file.read(start, out)
+        segment.read(self.access, start, out)
     }
 
     /// Reads `bytes` from the row at `first` on, if that is more than the row. Returns no error,
@@ -154,7 +179,7 @@ impl ReadAhead {
             return false;
         }
         self.window.resize(self.window.len().max(bytes as usize), 0);
-        let is_read = segment.file.read(start, &mut self.window[..bytes as usize]).is_ok();
+        let is_read = segment.read(self.access, start, &mut self.window[..bytes as usize]).is_ok();
         self.filled = if is_read { bytes as usize } else { 0 };
         self.span.end += self.filled as u64;
         is_read
@@ -168,32 +193,20 @@ pub(crate) struct StoredRow {
     row_key: RowKey,
     location: Location,
     crc: u32,
-    /// The fields that the pointer has, so that filters and sorts need not read the row.
-    create: i64,
-    version: i64,
-    lease: i64,
 }
 
 impl StoredRow {
     pub(crate) fn new(
         log: &Arc<ValueLog>,
-        segments: &Segments,
+        segment: Option<Arc<Segment>>,
         row_key: RowKey,
-        pointer: &Pointer<'_>,
+        (location, crc): (Location, u32),
     ) -> StoredRow {
-        let Pointer { location, checksum: crc, .. } = *pointer;
-        let segment = segments.get(&location.segment).cloned();
-        let RowView { create, version, lease, .. } = pointer.row;
-        StoredRow { log: Arc::clone(log), segment, row_key, location, crc, create, version, lease }
+        StoredRow { log: Arc::clone(log), segment, row_key, location, crc }
     }
 
     pub(crate) fn revision(&self) -> Revision {
         RowKey::decode(self.row_key.as_bytes()).expect("row: a key is what it was made as").0
-    }
-
-    pub(crate) fn content_without_value(&self) -> Content {
-        let StoredRow { create, version, lease, .. } = *self;
-        Content { create, version, value: Bytes::new(), lease }
     }
 
     pub(crate) fn message_bytes(&self) -> usize {
@@ -207,53 +220,78 @@ impl StoredRow {
 
     /// Whether this row lies so closely after `earlier` that [`ReadAhead`] joins their reads.
     pub(crate) fn follows(&self, earlier: &StoredRow) -> bool {
-        let end = earlier.end();
+        let end = earlier.location.end();
         self.location.segment == earlier.location.segment
             && (end..=end + GAP_BYTES_MAX).contains(&self.location.offset.into())
     }
 
     /// Reads and verifies the row. `sealed` must have the row's length.
     pub(crate) fn read(&self, ahead: &mut ReadAhead, sealed: &mut [u8]) -> Result<(), EngineError> {
-        let StoredRow { log, segment, row_key, location, crc, .. } = self;
+        let StoredRow { log, segment, row_key, location, crc } = self;
         log.read(segment.as_ref(), row_key.as_bytes(), (*location, *crc), ahead, sealed)
     }
 
-    pub(crate) fn message(&self) -> Result<Vec<u8>, EngineError> {
+    pub(crate) fn message(&self, access: DiskAccess) -> Result<Vec<u8>, EngineError> {
+        self.message_through(&mut ReadAhead { access, ..ReadAhead::default() })
+    }
+
+    fn message_through(&self, ahead: &mut ReadAhead) -> Result<Vec<u8>, EngineError> {
         let mut sealed = vec![0; self.location.bytes as usize];
-        self.read(&mut ReadAhead::default(), &mut sealed)?;
+        self.read(ahead, &mut sealed)?;
         sealed.truncate(self.message_bytes());
         Ok(sealed)
     }
 
-    /// Reads each row's message to its offset in `buffer`. Adjacent rows take one read, in whatever
-    /// order they are listed.
+    /// The rows' messages, each in a buffer of its own.
+    pub(crate) fn messages<'a>(
+        rows: impl Iterator<Item = &'a StoredRow>,
+        access: DiskAccess,
+    ) -> Result<Vec<Vec<u8>>, EngineError> {
+        let mut rows: Vec<_> = rows.zip(0..).collect();
+        let mut messages = vec![Vec::new(); rows.len()];
+        StoredRow::read_joined(&mut rows, access, |row, at, ahead| {
+            row.message_through(ahead).map(|message| messages[at] = message)
+        })?;
+        Ok(messages)
+    }
+
+    /// Reads each row's message to its offset in `buffer`.
     pub(crate) fn read_messages(
         rows: &mut [(&StoredRow, usize)],
         buffer: &mut Vec<u8>,
+        access: DiskAccess,
     ) -> Result<(), EngineError> {
-        rows.sort_unstable_by_key(|(row, _)| (row.location.segment, row.location.offset));
-        let window_of = |row: &StoredRow| row.location.offset as usize / READ_AHEAD_BYTES_MAX;
-        let ahead = &mut ReadAhead::default();
         buffer.extend([0; ROW_CRC_BYTES]);
-        for run in rows.chunk_by(|(a, _), (b, _)| b.follows(a) && window_of(a) == window_of(b)) {
-            let (first, last) = (run[0].0, run[run.len() - 1].0);
-            if let Some(segment) = &first.segment {
-                ahead.fill(segment, first.location, last.end() - u64::from(first.location.offset));
-            }
-            for &(row, offset) in run {
-                // The row's checksum briefly replaces the bytes after its message.
-                let (place, end) = (&mut buffer[offset..], row.message_bytes());
-                let after: [u8; ROW_CRC_BYTES] = std::array::from_fn(|at| place[end + at]);
-                row.read(ahead, &mut place[..row.location.bytes as usize])?;
-                place[end..][..ROW_CRC_BYTES].copy_from_slice(&after);
-            }
-        }
+        StoredRow::read_joined(rows, access, |row, offset, ahead| {
+            // The row's checksum briefly replaces the bytes after its message.
+            let (place, end) = (&mut buffer[offset..], row.message_bytes());
+            let after: [u8; ROW_CRC_BYTES] = std::array::from_fn(|at| place[end + at]);
+            row.read(ahead, &mut place[..row.location.bytes as usize])?;
+            place[end..][..ROW_CRC_BYTES].copy_from_slice(&after);
+            Ok(())
+        })?;
         buffer.truncate(buffer.len() - ROW_CRC_BYTES);
         Ok(())
     }
 
-    fn end(&self) -> u64 {
-        u64::from(self.location.offset) + u64::from(self.location.bytes)
+    /// Calls `read` with each row and its number. Adjacent rows take one read of the file, in
+    /// whatever order they are listed.
+    fn read_joined(
+        rows: &mut [(&StoredRow, usize)],
+        access: DiskAccess,
+        mut read: impl FnMut(&StoredRow, usize, &mut ReadAhead) -> Result<(), EngineError>,
+    ) -> Result<(), EngineError> {
+        rows.sort_unstable_by_key(|(row, _)| (row.location.segment, row.location.offset));
+        let window_of = |row: &StoredRow| row.location.offset as usize / READ_AHEAD_BYTES_MAX;
+        let ahead = &mut ReadAhead { access, ..ReadAhead::default() };
+        for run in rows.chunk_by(|(a, _), (b, _)| b.follows(a) && window_of(a) == window_of(b)) {
+            let (first, end) = (run[0].0, run[run.len() - 1].0.location.end());
+            if let Some(segment) = &first.segment {
+                ahead.fill(segment, first.location, end - u64::from(first.location.offset));
+            }
+            run.iter().try_for_each(|&(row, number)| read(row, number, ahead))?;
+        }
+        Ok(())
     }
 }
 
@@ -267,6 +305,8 @@ pub(crate) struct ValueLog {
     /// The index's checkpoints, which are in the same folder.
     pub(crate) checkpoints: CheckpointFiles,
     pub(crate) options: ValueLogOptions,
+    /// The limit of each engine's pointer cache, which the writer sets.
+    pub(crate) pointer_cache_bytes_max: AtomicU64,
     segments: Mutex<Segments>,
     /// Segments that are removed, but still open. Freeing a file takes long, so the writer closes
     /// them and no reader does.
@@ -301,6 +341,7 @@ impl ValueLog {
             checkpoints: CheckpointFiles::open(Arc::clone(&folder), &names).map_err(io_error)?,
             folder,
             options,
+            pointer_cache_bytes_max: 0.into(),
             last_number: segments.keys().next_back().copied().unwrap_or_default().into(),
             bytes: segments.values().map(|segment| segment.bytes()).sum::<u64>().into(),
             segments: Mutex::new(Arc::new(segments)),
@@ -357,7 +398,8 @@ impl ValueLog {
             }
             Ok(())
         });
-        if read.is_err() && !self.is_suspect.swap(true, Ordering::Relaxed) {
+        let has_failed = read.is_err() && ahead.access == DiskAccess::Allowed;
+        if has_failed && !self.is_suspect.swap(true, Ordering::Relaxed) {
             // Invariant 4. Without the file, the member fails at this row again, and retries.
             drop(self.folder.create(SUSPECT));
         }

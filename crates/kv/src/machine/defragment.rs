@@ -526,7 +526,9 @@ impl Copying {
             match stored {
                 Stored::Pointer(pointer) if self.sparse.contains(pointer.location.segment) => {
                     sealed.resize(start + stored.sealed_bytes(), 0);
-                    let row = StoredRow::new(log, &segments, row_key, &pointer);
+                    let segment = segments.get(&pointer.location.segment).cloned();
+                    let row =
+                        StoredRow::new(log, segment, row_key, (pointer.location, pointer.checksum));
                     // The disk reads scattered rows side by side.
                     if !moved.last().is_some_and(|(earlier, _)| row.follows(earlier)) {
                         row.read_ahead();

@@ -12,7 +12,8 @@ use bytes::Bytes;
 use super::read_handle::ReadHandle;
 use crate::data::api::{KeyValue, KvError};
 use crate::data::row::{RowView, put_varint, varint_bytes};
-use crate::engine::value_log::StoredRow;
+use crate::engine::EngineError;
+use crate::engine::value_log::{DiskAccess, StoredRow};
 use crate::store::range::{ListedRow, SLICE_BYTES};
 
 /// The low bits of the tag of a protobuf field that holds a message.
@@ -114,6 +115,19 @@ impl ListPart {
     /// # Panics
     /// If `field` is above 15.
     pub fn encode(self, field: u8, reader: &ReadHandle) -> Result<Bytes, KvError> {
+        self.encode_with(field, DiskAccess::Allowed).map_err(|error| reader.fail(error))
+    }
+
+    /// Like [`ListPart::encode`], but `None` if it would wait for the disk, or fail.
+    ///
+    /// # Panics
+    /// If `field` is above 15.
+    #[must_use]
+    pub fn encode_in_memory(&self, field: u8) -> Option<Bytes> {
+        self.encode_with(field, DiskAccess::Forbidden).ok()
+    }
+
+    fn encode_with(&self, field: u8, access: DiskAccess) -> Result<Bytes, EngineError> {
         assert!(field <= FIELD_MAX, "list part invariant 1");
         // A stored row's checksum briefly follows its message.
         let mut buffer = Vec::with_capacity(self.encoded_bytes + size_of::<u32>());
@@ -134,10 +148,10 @@ impl ListPart {
                 }
             }
         }
-        StoredRow::read_messages(&mut read, &mut buffer).map_err(|error| reader.fail(error))?;
+        StoredRow::read_messages(&mut read, &mut buffer, access)?;
         assert!(buffer.len() == self.encoded_bytes, "list part invariant 1");
         for (stored, offset) in values {
-            stored.offer(&buffer[offset..][..stored.row.message_bytes()]);
+            stored.offer(&buffer[offset..][..stored.row.message_bytes()], access);
         }
         Ok(buffer.into())
     }

@@ -227,6 +227,7 @@ impl WriteHandle {
         let mut writer = EngineWriter::new(reader.clone(), engine, file, log, options);
         writer.begin_from(&meta, checkpointer);
         writer.remove_unused_checkpoints();
+        writer.limit_pointer_cache();
         let meta = (meta.applied > 0).then_some(meta);
         let handle = WriteHandle::new(reader, options, meta, Some(writer));
         Ok(WriteHandle { rows_read, lost_checkpoint, ..handle })

@@ -15,6 +15,7 @@ use super::read_handle::ReadHandle;
 use crate::data::api::{Compare, CompareTarget};
 use crate::data::command::{Command, CommittedCommand, view_put};
 use crate::data::row::Revision;
+use crate::engine::value_log::DiskAccess;
 use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::{Content, VersionId};
 use crate::store::Store;
@@ -209,7 +210,7 @@ impl Prefetch {
             {
                 let content = content?;
                 let version_id = VersionId { revision: *revision, tombstone: false };
-                self.cache.offer(*revision, &content.row(&[], version_id));
+                self.cache.offer(*revision, &content.row(&[], version_id), DiskAccess::Allowed);
                 *bytes += size_of::<Content>() + content.value.len();
                 if *bytes <= self.held_bytes_max {
                     rows.insert(*revision, content);

@@ -13,8 +13,9 @@ use crate::data::api::{KvError, RangeRequest, TxnRequest};
 use crate::data::auth::AuthInfo;
 use crate::data::command::{Alarm, AlarmKind, MemberAttributes};
 use crate::data::lease::Lease;
-use crate::data::row::RowView;
-use crate::engine::{EngineError, value_log};
+use crate::data::row::{RowView, decode_message};
+use crate::engine::EngineError;
+use crate::engine::value_log::{self, DiskAccess};
 use crate::index::key_index::KeyIndex;
 use crate::lease::LeaseChange;
 use crate::snapshot::staging::Staging;
@@ -124,10 +125,10 @@ impl ReadHandle {
         }
     }
 
-    /// Calls `answer` with the newest revision and one key's row, without copying. `None` if the
-    /// read needs [`ReadHandle::range`].
+    /// Calls `answer` with the newest revision and one key's row, without waiting for the disk.
+    /// `None` if the read needs [`ReadHandle::range`].
     ///
-    /// `answer` holds the lock, so it must be quick.
+    /// `answer` may hold the lock, so it must be quick.
     pub fn with_latest<T>(
         &self,
         range: &RangeRequest,
@@ -145,10 +146,17 @@ impl ReadHandle {
             Some(record) if record.is_out_of_line() => {
                 let newest = record.newest();
                 cached = store.cache.get(newest.revision);
-                Some(match &cached {
-                    Some(entry) => entry.content.row(record.key(), newest),
-                    None => store.history().waiting_row(newest.revision)?,
-                })
+                let row = cached.as_ref().map(|entry| entry.content.row(record.key(), newest));
+                let row = row.or_else(|| store.history().waiting_row(newest.revision));
+                if row.is_none() {
+                    let (revision, stored) =
+                        (store.revision(), store.locate(newest.revision, true)?);
+                    drop(guard);
+                    let message = stored.row.message(DiskAccess::Forbidden).ok()?;
+                    stored.offer(&message, DiskAccess::Forbidden);
+                    return Some(answer(revision, Some(decode_message(&message).ok()?)));
+                }
+                row
             }
             record => record.map(KeyIndex::row),
         };

@@ -17,6 +17,7 @@ use super::read_handle::ReadHandle;
 use crate::data::api::{KeyValue, KvError, RangeRequest, RangeResponse, SortOrder, SortTarget};
 use crate::data::deferred::{DeferredRead, Pin};
 use crate::data::row::Revision;
+use crate::engine::value_log::DiskAccess;
 use crate::store::range::{
     Direction, SLICE_BYTES, Slice, SliceRows, direction, has_filter, needs_sort,
 };
@@ -122,13 +123,22 @@ impl RangeSlices {
         &mut self,
         reader: &ReadHandle,
     ) -> Option<Result<Vec<KeyValue>, KvError>> {
-        match self.planned.take().map_or_else(|| self.plan(reader), Ok) {
-            Ok(slice) if slice.needs_engine() => {
-                self.planned = Some(slice);
-                None
-            }
-            planned => Some(planned.and_then(|slice| self.load(reader, slice))),
+        let mut slice = match self.take_plan(reader) {
+            Ok(slice) => slice,
+            Err(error) => return Some(Err(error)),
+        };
+        // Callers bound their work by what is returned, so no other value is read inline.
+        let is_read = slice.is_loaded()
+            || match self.pass {
+                Pass::Scan => slice.try_read(&self.range, self.left),
+                Pass::Ranked(_) => slice.try_read(&self.range, None),
+                Pass::Rank { .. } | Pass::Done => false,
+            };
+        if is_read {
+            return Some(self.load(reader, slice));
         }
+        self.planned = Some(slice);
+        None
     }
 
     /// Like [`RangeSlices::next`], but large values are read only when their part is encoded. So it
@@ -137,13 +147,39 @@ impl RangeSlices {
     /// # Errors
     /// As [`RangeSlices::next`].
     pub fn next_parts(&mut self, reader: &ReadHandle) -> Result<Vec<ListPart>, KvError> {
+        self.take_parts(reader, DiskAccess::Allowed)
+    }
+
+    /// Like [`RangeSlices::next_parts`], but `None` if the read would wait for the disk.
+    pub fn next_parts_in_memory(
+        &mut self,
+        reader: &ReadHandle,
+    ) -> Option<Result<Vec<ListPart>, KvError>> {
+        match self.take_parts(reader, DiskAccess::Forbidden) {
+            Ok(parts) if parts.is_empty() && self.planned.is_some() => None,
+            taken => Some(taken),
+        }
+    }
+
+    fn take_parts(
+        &mut self,
+        reader: &ReadHandle,
+        access: DiskAccess,
+    ) -> Result<Vec<ListPart>, KvError> {
         let mut parts = Vec::new();
         for _ in 0..SLICES_AT_ONCE {
             let held: usize = parts.iter().map(ListPart::memory_bytes).sum();
             if self.is_done() || held >= SLICE_BYTES {
                 break;
             }
-            if let Pass::Rank { .. } = self.pass {
+            let (slice, is_ranking) =
+                (self.take_plan(reader)?, matches!(self.pass, Pass::Rank { .. }));
+            let needs_disk = if is_ranking { !slice.is_loaded() } else { slice.needs_table() };
+            self.planned = Some(slice);
+            if needs_disk && access == DiskAccess::Forbidden {
+                break;
+            }
+            if is_ranking {
                 self.next(reader)?;
                 continue;
             }
@@ -213,7 +249,7 @@ impl RangeSlices {
         reader: &ReadHandle,
         mut finish: impl FnMut(&mut RangeSlices, &ReadHandle, Slice) -> Result<T, KvError>,
     ) -> Result<T, KvError> {
-        let slice = self.planned.take().map_or_else(|| self.plan(reader), Ok)?;
+        let slice = self.take_plan(reader)?;
         match finish(self, reader, slice) {
             // The engine was closed on a full disk. Plan again with its successor.
             Err(KvError::NoSpace) => {
@@ -221,6 +257,10 @@ impl RangeSlices {
             }
             read => read,
         }
+    }
+
+    fn take_plan(&mut self, reader: &ReadHandle) -> Result<Slice, KvError> {
+        self.planned.take().map_or_else(|| self.plan(reader), Ok)
     }
 
     /// The step of a slice that holds the lock.

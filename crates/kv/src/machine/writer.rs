@@ -25,7 +25,7 @@ use crate::auth::Auth;
 use crate::data::row::{ROW_CRC_BYTES, RowKey};
 use crate::engine::redb_engine::RedbEngine;
 use crate::engine::value_log::ValueLog;
-use crate::engine::{Engine, EngineError, Meta, Table, Transaction, Unavailable};
+use crate::engine::{Engine, EngineError, Meta, Table, Transaction, Unavailable, pointer_cache};
 use crate::store::Store;
 use crate::store::effects::{Batch, MetadataChange, Row};
 use crate::store::hash::CompactionHash;
@@ -599,7 +599,14 @@ impl EngineWriter {
         self.next = self.durable.clone();
     }
 
+    /// Lets the limit of the pointer cache follow the size of the index.
+    pub(crate) fn limit_pointer_cache(&self) {
+        let bytes_max = pointer_cache::limit_beside(self.reader.read().store().index_bytes());
+        self.log.pointer_cache_bytes_max.store(bytes_max, Ordering::Relaxed);
+    }
+
     pub(crate) fn commit(&mut self) -> Result<(), EngineError> {
+        self.limit_pointer_cache();
         self.next.commits = self.durable.commits + 1;
         let open = self.transaction.as_mut().expect("writer: there is a transaction to commit");
         assert!(open.part == Part::Done, "writer invariant 2");

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use super::copies::Copies;
 use super::effects::Batch;
 use crate::data::row::{Revision, RowView};
+use crate::engine::value_log::StoredRow;
 use crate::engine::{Engine, EngineError, Snapshot};
 use crate::index::key_index::Content;
 
@@ -58,6 +59,11 @@ impl History {
     /// The row at `revision`, if it waits for the engine with its value.
     pub(crate) fn waiting_row(&self, revision: Revision) -> Option<RowView<'_>> {
         self.waiting_batch(revision)?.whole_row(revision)
+    }
+
+    /// The row of a version that only the engine has, if it is found without the engine's table.
+    pub(crate) fn locate(&self, revision: Revision) -> Option<StoredRow> {
+        self.engine()?.locate(revision)
     }
 
     /// The only waiting batch that may have the row at `revision`.

@@ -501,7 +501,8 @@ impl Store {
 
     /// Queues the open batch for the engine, and returns the bytes that this adds to the queue.
     pub(crate) fn close_batch(&mut self, applied: u64, record: Bytes) -> u64 {
-        self.cache.make_room_for_index(self.index_bytes());
+        let pointer_bytes = self.history.engine().map_or(0, |engine| engine.pointer_cache_bytes());
+        self.cache.make_room_for_index(self.index_bytes() + pointer_bytes);
         let History::Engine { queue, .. } = &mut self.history else {
             unreachable!("store: only an engine's batches are closed");
         };

@@ -2,7 +2,8 @@
 //!
 //! A slice is read in two steps, so that no disk is read while the store is locked. Step one visits
 //! the keys under the lock, and takes the values that are in memory. Step two gets the others from
-//! a snapshot of the engine. `machine/slices.rs` joins the slices to a whole range.
+//! the value log, and needs a snapshot of the engine only for rows whose pointers are not cached.
+//! `machine/slices.rs` joins the slices to a whole range.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::data::api::{KeyValue, KvError, RangeRequest, SortOrder, SortTarget};
 use crate::data::deferred::Pin;
 use crate::data::interval::Interval;
 use crate::data::row::{Revision, decode_message};
-use crate::engine::value_log::StoredRow;
+use crate::engine::value_log::{DiskAccess, StoredRow};
 use crate::engine::{EngineError, FoundRow, Snapshot};
 use crate::index::key_index::{Content, Found, KeyIndex, VersionId};
 
@@ -32,7 +33,9 @@ pub(crate) const SLICE_BYTES: usize = 512 << 10;
 #[derive(Default)]
 pub(crate) struct Slice {
     kvs: Vec<KeyValue>,
-    /// Positions in `kvs` to fill from the engine.
+    /// Positions in `kvs` to fill from the value log, in ascending order.
+    located: Vec<(usize, StoredValue)>,
+    /// Positions in `kvs` to look up in the engine's table.
     pending: Vec<Pending>,
     snapshot: Option<Box<dyn Snapshot>>,
     /// The cache of the store that the snapshot belongs to.
@@ -59,11 +62,11 @@ pub(crate) struct StoredValue {
 
 impl StoredValue {
     /// Offers the row's message, which was read from the value log, to the cache.
-    pub(crate) fn offer(&self, message: &[u8]) {
+    pub(crate) fn offer(&self, message: &[u8], access: DiskAccess) {
         if let Some(cache) = &self.cache
             && let Ok(row) = decode_message(message)
         {
-            cache.offer(self.row.revision(), &row);
+            cache.offer(self.row.revision(), &row, access);
         }
     }
 }
@@ -98,6 +101,12 @@ pub(crate) enum ReadError {
 }
 
 impl Store {
+    /// The value of a version that only the engine has, if its pointer is cached.
+    pub(crate) fn locate(&self, revision: Revision, is_newest: bool) -> Option<StoredValue> {
+        let row = self.history.locate(revision)?;
+        Some(StoredValue { row, cache: is_newest.then(|| Arc::clone(&self.cache)) })
+    }
+
     /// Checks that the state after the change `at` can be read.
     pub(crate) fn check_readable(&self, at: Revision, pin: Option<&Pin>) -> Result<(), KvError> {
         if at.main > self.revision {
@@ -214,39 +223,72 @@ impl<'a> Walk<'a> {
 
     /// The content for the next key of the slice; `None` if it is left for step two.
     fn look_up(&mut self, revision: Revision, is_newest: bool) -> Option<Content> {
-        match self.store.lookup(revision) {
-            Lookup::Here(content) => Some(content),
-            Lookup::Engine => {
-                let position = self.slice.kvs.len();
-                self.slice.pending.push(Pending { position, revision, is_newest });
-                None
-            }
+        if let Lookup::Here(content) = self.store.lookup(revision) {
+            return Some(content);
         }
+        let position = self.slice.kvs.len();
+        // Otherwise the table's fields of an older version may make its value needless.
+        let is_wanted = is_newest || (needs_values(self.range) && !has_filter(self.range));
+        match is_wanted.then(|| self.store.locate(revision, is_newest)).flatten() {
+            Some(stored) => self.slice.located.push((position, stored)),
+            None => self.slice.pending.push(Pending { position, revision, is_newest }),
+        }
+        None
     }
 }
 
 impl Slice {
-    /// Whether step two may wait for the disk.
-    pub(crate) fn needs_engine(&self) -> bool {
+    /// Whether step two must search the engine's table, which may wait for the disk.
+    pub(crate) fn needs_table(&self) -> bool {
         self.snapshot.is_some()
     }
 
-    /// Step two, with all values. Older versions may be larger than step one could know, so the
-    /// slice may end early.
-    pub(crate) fn load(mut self, range: &RangeRequest) -> Result<SliceRows<KeyValue>, EngineError> {
-        let mut bytes = 0;
-        for (position, stored) in self.find_pending(range)? {
-            if bytes >= SLICE_BYTES {
-                self.next = Some(self.kvs[position].key.clone());
-                self.kvs.truncate(position);
-                break;
-            }
-            let message = stored.row.message()?;
-            stored.offer(&message);
-            let value = content(message, stored.row.revision())?.value;
-            bytes += value.len();
-            self.kvs[position].value = value;
+    /// Whether step two has nothing to read.
+    pub(crate) fn is_loaded(&self) -> bool {
+        !self.needs_table() && self.located.is_empty()
+    }
+
+    /// Reads the values if that takes no wait for the disk, and returns whether it has. Those after
+    /// the first `limit` keys of the response stay empty.
+    pub(crate) fn try_read(&mut self, range: &RangeRequest, limit: Option<usize>) -> bool {
+        if self.needs_table() {
+            return false;
         }
+        let mut passing = (0..self.kvs.len()).filter(|at| passes(range, &self.kvs[*at]));
+        if let Some(end) = limit.and_then(|limit| passing.nth(limit)) {
+            self.located.retain(|(position, _)| *position < end);
+        }
+        self.read_located(DiskAccess::Forbidden).is_ok()
+    }
+
+    /// Fills in what the value log has. Older versions may be larger than step one could know, so
+    /// the slice may end early. After an error, it can be called again.
+    fn read_located(&mut self, access: DiskAccess) -> Result<(), EngineError> {
+        let mut bytes = 0;
+        let beyond = self.located.iter().position(|(_, stored)| {
+            let is_full = bytes >= SLICE_BYTES;
+            bytes += stored.row.message_bytes();
+            is_full
+        });
+        if let Some(at) = beyond {
+            self.next = self.kvs.drain(self.located[at].0..).next().map(|kv| kv.key);
+            self.located.truncate(at);
+        }
+        let messages =
+            StoredRow::messages(self.located.iter().map(|(_, value)| &value.row), access)?;
+        for ((position, stored), message) in self.located.iter().zip(messages) {
+            stored.offer(&message, access);
+            let (kv, revision) = (&mut self.kvs[*position], stored.row.revision());
+            *kv = content(message, revision)?.key_value(std::mem::take(&mut kv.key), revision.main);
+        }
+        self.located.clear();
+        Ok(())
+    }
+
+    /// Step two, with all values.
+    pub(crate) fn load(mut self, range: &RangeRequest) -> Result<SliceRows<KeyValue>, EngineError> {
+        self.find_pending(range)?;
+        self.read_located(DiskAccess::Allowed)?;
         let (count, mut rows) = (self.kvs.len(), self.kvs);
         if has_filter(range) {
             rows.retain(|kv| passes(range, kv));
@@ -259,7 +301,8 @@ impl Slice {
         mut self,
         range: &RangeRequest,
     ) -> Result<SliceRows<ListedRow>, EngineError> {
-        let mut in_log = self.find_pending(range)?.into_iter().peekable();
+        self.find_pending(range)?;
+        let mut in_log = self.located.into_iter().peekable();
         let count = self.kvs.len();
         let passing = self.kvs.into_iter().enumerate().filter(|(_, kv)| passes(range, kv));
         let rows = passing.map(|(position, kv)| match in_log.next_if(|(at, _)| *at == position) {
@@ -269,23 +312,19 @@ impl Slice {
         Ok(SliceRows { rows: rows.collect(), count, next: self.next })
     }
 
-    /// Fills in what the engine's table has. Returns the positions whose values the range needs
-    /// from the value log, in ascending order.
-    fn find_pending(
-        &mut self,
-        range: &RangeRequest,
-    ) -> Result<Vec<(usize, StoredValue)>, EngineError> {
-        let Some(snapshot) = self.snapshot.take() else { return Ok(Vec::new()) };
+    /// Fills in what the engine's table has, and locates the other values that the range needs.
+    fn find_pending(&mut self, range: &RangeRequest) -> Result<(), EngineError> {
+        let Some(snapshot) = self.snapshot.take() else { return Ok(()) };
         let found = snapshot.find(&mut self.pending.iter().map(|pending| pending.revision))?;
-        let mut in_log = Vec::new();
         for (&Pending { position, revision, is_newest }, found) in self.pending.iter().zip(found) {
             let cache = self.cache.as_ref().filter(|_| is_newest);
             let (mut content, stored) = match found {
                 FoundRow::Message(message) => (content(message, revision)?, None),
-                FoundRow::Stored(stored) => (stored.content_without_value(), Some(stored)),
+                FoundRow::Stored(stored, content) => (content, Some(stored)),
             };
             if let Some(cache) = cache.filter(|_| stored.is_none()) {
-                cache.offer(revision, &content.row(&[], VersionId { revision, tombstone: false }));
+                let row = content.row(&[], VersionId { revision, tombstone: false });
+                cache.offer(revision, &row, DiskAccess::Allowed);
             }
             if !needs_values(range) {
                 content.value = Bytes::new();
@@ -293,12 +332,13 @@ impl Slice {
             let kv = &mut self.kvs[position];
             *kv = content.key_value(std::mem::take(&mut kv.key), revision.main);
             if needs_values(range) && passes(range, kv) {
-                in_log.extend(
+                self.located.extend(
                     stored.map(|row| (position, StoredValue { row, cache: cache.cloned() })),
                 );
             }
         }
-        Ok(in_log)
+        self.located.sort_by_key(|(position, _)| *position);
+        Ok(())
     }
 }
 
@@ -316,7 +356,7 @@ pub(crate) fn fetch_all(
 ) -> Result<impl Iterator<Item = Result<Content, EngineError>>, EngineError> {
     let found = snapshot.find(&mut revisions.iter().copied())?;
     for row in found.iter().skip(1) {
-        if let FoundRow::Stored(stored) = row {
+        if let FoundRow::Stored(stored, _) = row {
             stored.read_ahead();
         }
     }
@@ -326,7 +366,7 @@ pub(crate) fn fetch_all(
 fn read(found: FoundRow, revision: Revision) -> Result<Content, EngineError> {
     match found {
         FoundRow::Message(message) => content(message, revision),
-        FoundRow::Stored(stored) => content(stored.message()?, revision),
+        FoundRow::Stored(stored, _) => content(stored.message(DiskAccess::Allowed)?, revision),
     }
 }
 

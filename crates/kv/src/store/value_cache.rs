@@ -2,12 +2,12 @@
 //!
 //! The index holds only short values. The others are *out of line*: like a superseded value, each
 //! is found by its revision, in a batch or in the engine. The engine's files are mostly in the
-//! system's page cache, so a copy in the member's own memory only saves a change of threads and a
-//! lookup. That is worth its memory only for a value that is in use:
+//! system's page cache, so a copy in the member's own memory only saves a system call or, if the
+//! read cannot be inline, a change of threads. That is worth its memory only for a value in use:
 //!
 //! - A write adds nothing, and removes the version that it replaces.
 //! - A value enters when it is read from the engine for the second time. So a backup or a single
-//!   list leaves nothing behind.
+//!   list leaves nothing behind. Of the inline reads, only a sample counts.
 //! - A value leaves when nobody has read it between two calls of [`ValueCache::expire`].
 //! - At the limit, the crate `quick_cache` chooses what to evict. Its policy is a relative of
 //!   S3-FIFO (Yang et al., SOSP '23), under which repeated scans displace few values in use.
@@ -31,6 +31,7 @@ use super::range::fetch;
 use crate::data::api::{Compare, CompareTarget, KeyValue, ResponseOp, TxnResponse};
 use crate::data::reply::{CommandResponse, Reply};
 use crate::data::row::{Revision, RowView};
+use crate::engine::value_log::DiskAccess;
 use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::{Content, KeyIndex};
 
@@ -40,6 +41,10 @@ const ENTRY_BYTES: u64 = 192;
 /// How many first reads are remembered. They take up to 4 MB. If more values are in use, they enter
 /// the cache over several rounds.
 const FIRST_READS_MAX: usize = 1 << 16;
+
+/// One inline read in this many counts towards a value's entry, since that many cost about as much
+/// as one read on another thread.
+const INLINE_READS_PER_SAMPLE: u64 = 16;
 
 /// The least bytes for each of the cache's locks, so that each has room for the largest values.
 const SHARD_BYTES_MIN: u64 = 8 << 20;
@@ -71,6 +76,8 @@ pub(crate) struct ValueCache {
     displaced_bytes: AtomicU64,
     /// See [`ValueCacheMetrics::misses`].
     misses: AtomicU64,
+    /// See [`ValueCacheMetrics::inline_reads`].
+    inline_reads: AtomicU64,
 }
 
 /// A cached version of a key.
@@ -88,9 +95,11 @@ pub struct ValueCacheMetrics {
     /// The present limit: [`Options::value_cache_bytes`](crate::Options), less what the index has
     /// displaced.
     pub bytes_max: u64,
-    /// How many newest values clients and commands have read from the engine, since the start or
-    /// the last installed snapshot.
+    /// How many newest values were read from the engine on a thread that may wait for the disk,
+    /// since the start or the last installed snapshot.
     pub misses: u64,
+    /// How many were read from the system's page cache without such a thread.
+    pub inline_reads: u64,
 }
 
 impl ValueCache {
@@ -105,6 +114,7 @@ impl ValueCache {
             budget_bytes,
             displaced_bytes: AtomicU64::new(0),
             misses: AtomicU64::new(0),
+            inline_reads: AtomicU64::new(0),
         }
     }
 
@@ -120,8 +130,12 @@ impl ValueCache {
 
     /// Reports that a key's newest version was read from the engine, and caches it if that has
     /// happened before.
-    pub(crate) fn offer(&self, revision: Revision, row: &RowView<'_>) {
-        self.misses.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn offer(&self, revision: Revision, row: &RowView<'_>, access: DiskAccess) {
+        if access == DiskAccess::Allowed {
+            self.misses.fetch_add(1, Ordering::Relaxed);
+        } else if !is_sampled(self.inline_reads.fetch_add(1, Ordering::Relaxed)) {
+            return;
+        }
         // Unlike `remove`, this leaves the library its memory of an evicted first read.
         if self.first_reads.remove_if(&revision, |()| true).is_none() {
             return self.first_reads.insert(revision, ());
@@ -156,8 +170,15 @@ impl ValueCache {
             bytes: self.entries.weight(),
             bytes_max: self.budget_bytes - self.displaced_bytes.load(Ordering::Relaxed),
             misses: self.misses.load(Ordering::Relaxed),
+            inline_reads: self.inline_reads.load(Ordering::Relaxed),
         }
     }
+}
+
+/// Whether the inline read with this number counts. Multiples of the golden ratio have no period,
+/// so a repeated list does not sample the same keys each time.
+fn is_sampled(number: u64) -> bool {
+    number.wrapping_mul(0x9e37_79b9_7f4a_7c15) < u64::MAX / INLINE_READS_PER_SAMPLE
 }
 
 fn table<V: Clone, W: Weighter<Revision, V> + Clone>(

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::event_log::{Absent, DiskAccess, Loaded, Need, WatchError};
+use super::event_log::{Absent, Loaded, Need, WatchError};
 use super::group::{Group, Watcher, Watchers};
 use super::interval_tree::Slot;
 use super::memory::{Claim, HeldRun, Memory};
@@ -22,6 +22,7 @@ use super::part::Part;
 use super::responses::{Gathered, WatchResponses};
 use super::run::{Form, Run, Wanted};
 use super::watchable::WatchableStore;
+use crate::engine::value_log::DiskAccess;
 
 /// The lookups and matches after which a step ends at the next revision: about a millisecond.
 const WORK_MAX: usize = 1 << 13;

@@ -22,6 +22,7 @@ use super::run::{Form, ROUND_EVENTS, Run, Wanted};
 use super::watchable::WatchableStore;
 use crate::data::api::KvError;
 use crate::data::row::Revision;
+use crate::engine::value_log::DiskAccess;
 
 /// The memory for the history that watch streams share, in bytes: half for the keys that changed,
 /// and half for encoded events.
@@ -51,13 +52,6 @@ pub(super) enum Absent {
     /// A snapshot has replaced the state that the caller has seen.
     Replaced,
     Error(KvError),
-}
-
-/// Whether the caller may wait for the disk.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum DiskAccess {
-    Allowed,
-    Forbidden,
 }
 
 impl DiskAccess {

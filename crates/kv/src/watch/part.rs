@@ -9,11 +9,12 @@
 
 use std::sync::{Arc, Mutex, OnceLock};
 
-use super::event_log::{Absent, DiskAccess};
+use super::event_log::Absent;
 use super::watchable::WatchableStore;
 use super::watched::Watched;
 use crate::data::row::{Revision, RowKey, decode_message, unseal};
 use crate::engine::pointer::Stored;
+use crate::engine::value_log::DiskAccess;
 use crate::engine::{EngineError, Next, Snapshot, Table};
 use crate::index::key_index::{VersionId, pack_sub, unpack};
 use crate::store::effects::Batch;

@@ -2,8 +2,8 @@
 //!
 //! Each is a complete `events` field of etcd's `WatchResponse`, so a response only adds a header.
 //! Events are encoded in small rounds of two steps, so that no disk is read while the store is
-//! locked. Step one copies the rows that are in memory. Step two reads the others from a snapshot
-//! of the engine.
+//! locked. Step one copies the rows that are in memory. Step two reads the others from the value
+//! log, and needs a snapshot of the engine only for rows whose pointers are not cached.
 //!
 //! Invariants:
 //! 1. The events of a run follow each other in the history, without a gap.
@@ -14,13 +14,13 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::event_log::{Absent, DiskAccess};
+use super::event_log::Absent;
 use super::part::Part;
 use super::watchable::WatchableStore;
 use crate::data::row::{
     ROW_CRC_BYTES, Revision, RowView, decode_message, put_varint, varint_bytes,
 };
-use crate::engine::value_log::StoredRow;
+use crate::engine::value_log::{DiskAccess, StoredRow};
 use crate::engine::{EngineError, FoundRow, Snapshot};
 use crate::index::key_index::{Content, Found, VersionId};
 use crate::store::Store;
@@ -88,11 +88,16 @@ impl Run {
                 return Err(Absent::Replaced);
             }
             round.plan(&store, part, wanted, access)?;
-            let needs_disk = round.events.iter().any(|event| event.on_disk().next().is_some());
-            needs_disk.then(|| store.history().snapshot())
+            let needs_table =
+                round.events.iter().any(|event| round.unlocated(event).next().is_some());
+            needs_table.then(|| store.history().snapshot())
         };
         if let Some(snapshot) = snapshot {
-            snapshot.and_then(|snapshot| round.read(snapshot.as_ref())).map_err(failed)?;
+            snapshot.and_then(|snapshot| round.search(snapshot.as_ref())).map_err(failed)?;
+        }
+        match round.read_value_log(access) {
+            Err(_) if access == DiskAccess::Forbidden => round.end_before_disk()?,
+            read => read.map_err(failed)?,
         }
         let follows = |a: &Planned, b: &Planned| {
             b.wanted == Wanted { at: a.wanted.at + 1, form: a.wanted.form }
@@ -158,6 +163,8 @@ struct Round {
     events: Vec<Planned>,
     /// The messages of the rows that step one has found.
     copied: Vec<u8>,
+    /// The rows that step two must read from the value log.
+    located: BTreeMap<Revision, StoredRow>,
     /// The messages of the rows that step two has read.
     read: BTreeMap<Revision, Bytes>,
 }
@@ -226,7 +233,7 @@ impl Round {
             Form::WithPrevKv => self.find_prev_kv(store, key, version_id.revision),
         };
         let event = Planned { wanted, version_id, kv, prev_kv };
-        if event.on_disk().next().is_some() {
+        if self.unlocated(&event).next().is_some() {
             access.require()?;
         }
         Ok(event)
@@ -274,7 +281,10 @@ impl Round {
     fn look_up(&mut self, store: &Store, key: &[u8], revision: Revision) -> Source {
         match store.lookup(revision) {
             Lookup::Here(content) => self.copy_content(key, revision.main, &content),
-            Lookup::Engine => Source::Disk(revision),
+            Lookup::Engine => {
+                self.located.extend(store.history().locate(revision).map(|row| (revision, row)));
+                Source::Disk(revision)
+            }
         }
     }
 
@@ -289,34 +299,58 @@ impl Round {
         Source::Copied(start..self.copied.len())
     }
 
-    /// Step two. Previous values may be far larger than step one could know, so the round may end
-    /// early.
-    fn read(&mut self, snapshot: &dyn Snapshot) -> Result<(), EngineError> {
-        let found = snapshot.find(&mut self.events.iter().flat_map(Planned::on_disk))?;
-        let mut found = found.into_iter();
-        let (mut in_log, mut bytes, mut count) = (BTreeMap::new(), 0, 0);
+    /// The rows of an event that only the engine's table can find.
+    fn unlocated(&self, event: &Planned) -> impl Iterator<Item = Revision> {
+        event.on_disk().filter(|revision| !self.located.contains_key(revision))
+    }
+
+    /// Looks those rows up.
+    fn search(&mut self, snapshot: &dyn Snapshot) -> Result<(), EngineError> {
+        let revisions: Vec<_> =
+            self.events.iter().flat_map(|event| self.unlocated(event)).collect();
+        let found = snapshot.find(&mut revisions.iter().copied())?;
+        for (revision, row) in revisions.into_iter().zip(found) {
+            match row {
+                FoundRow::Message(message) => _ = self.read.insert(revision, message.into()),
+                FoundRow::Stored(row, _) => _ = self.located.insert(revision, row),
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the first events that need no read. Fails if there are none.
+    fn end_before_disk(&mut self) -> Result<(), Absent> {
+        let count = self.events.iter().take_while(|event| event.on_disk().next().is_none()).count();
+        self.events.truncate(count);
+        if count == 0 { Err(Absent::NeedsRead) } else { Ok(()) }
+    }
+
+    /// Takes the rows that the round reads. Previous values may be far larger than step one has
+    /// counted, so the round may end early.
+    fn take_located(&mut self) -> BTreeMap<Revision, StoredRow> {
+        let (mut rows, mut bytes, mut count) = (BTreeMap::new(), 0, 0);
         while count < self.events.len() && bytes < ROUND_BYTES {
-            for (revision, row) in self.events[count].on_disk().zip(found.by_ref()) {
-                match row {
-                    FoundRow::Message(message) => _ = self.read.insert(revision, message.into()),
-                    FoundRow::Stored(row) => {
-                        bytes += row.message_bytes();
-                        in_log.insert(revision, row);
-                    }
-                }
+            for revision in self.events[count].on_disk() {
+                rows.extend(self.located.remove_entry(&revision));
+                bytes += rows.get(&revision).map_or(0, StoredRow::message_bytes);
             }
             count += 1;
         }
         self.events.truncate(count);
-        self.read_value_log(&in_log)
+        rows
     }
 
-    /// Adjacent rows take one read. The others are announced to the disk first, so that it can work
-    /// on them side by side.
-    fn read_value_log(&mut self, rows: &BTreeMap<Revision, StoredRow>) -> Result<(), EngineError> {
+    /// Step two. Adjacent rows take one read. If it may wait, the others are announced to the disk
+    /// first, so that it can work on them side by side.
+    fn read_value_log(&mut self, access: DiskAccess) -> Result<(), EngineError> {
+        if self.located.is_empty() {
+            return Ok(());
+        }
+        let rows = self.take_located();
         let (mut places, mut bytes) = (Vec::<(&StoredRow, usize)>::new(), 0);
         for row in rows.values() {
-            if places.last().is_some_and(|(earlier, _)| !row.follows(earlier)) {
+            let is_apart = places.last().is_some_and(|(earlier, _)| !row.follows(earlier));
+            if is_apart && access == DiskAccess::Allowed {
                 row.read_ahead();
             }
             places.push((row, bytes));
@@ -324,10 +358,10 @@ impl Round {
         }
         let mut buffer = Vec::with_capacity(bytes + ROW_CRC_BYTES);
         buffer.resize(bytes, 0);
-        StoredRow::read_messages(&mut places, &mut buffer)?;
+        StoredRow::read_messages(&mut places, &mut buffer, access)?;
         let mut buffer = Bytes::from(buffer);
         for (revision, row) in rows {
-            self.read.insert(*revision, buffer.split_to(row.message_bytes()));
+            self.read.insert(revision, buffer.split_to(row.message_bytes()));
         }
         Ok(())
     }

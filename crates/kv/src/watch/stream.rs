@@ -20,7 +20,7 @@ use std::task::Waker;
 use bytes::Bytes;
 
 use super::delivery::{Delivered, Delivery};
-use super::event_log::{Absent, DiskAccess, HistoryPart, HistoryRead, Loaded, Need, WatchError};
+use super::event_log::{Absent, HistoryPart, HistoryRead, Loaded, Need, WatchError};
 use super::group::{ProgressState, Watcher, Watchers};
 use super::interval_tree::Slot;
 use super::memory::{EventMemory, Memory};
@@ -29,6 +29,7 @@ use super::responses::WatchResponses;
 use super::watchable::WatchableStore;
 use super::watched::Watched;
 use crate::data::interval::Interval;
+use crate::engine::value_log::DiskAccess;
 
 /// About what a stream takes beside its own fields and its watchers: its slot in the registry, and
 /// the first node of each of its B-trees.
@@ -167,6 +168,10 @@ pub struct WatchStream {
     put_back: Option<Box<WatchResponses>>,
     /// Whether the client waits for a progress report for all watchers.
     progress_requested: bool,
+    /// The revision that the watchers must reach for [`WatchStream::notify_of_progress`].
+    notify_from: Option<i64>,
+    /// The last revision that was reported for either reason.
+    reported: i64,
     /// The IDs of the watchers whose periodic report is due.
     progress_due: BTreeSet<i64>,
     /// The lowest revision that a progress report may name, because the client may know of it.
@@ -198,6 +203,8 @@ impl WatchStream {
             delivery: None,
             put_back: None,
             progress_requested: false,
+            notify_from: None,
+            reported: 0,
             progress_due: BTreeSet::new(),
             progress_min: 0,
             asleep: false,
@@ -337,6 +344,12 @@ impl WatchStream {
             self.progress_requested = true;
             self.progress_min = self.revision();
         }
+    }
+
+    /// Schedules a report for each watcher that wants [progress](WatchRequest::progress), even if
+    /// it has just received events. There is none unless the revision has risen since the last.
+    pub fn notify_of_progress(&mut self) {
+        self.notify_from.get_or_insert(self.watchable.registry.last_closed());
     }
 
     /// Schedules progress reports for watchers that received nothing in the last interval.
@@ -580,7 +593,14 @@ impl WatchStream {
         if std::mem::take(&mut self.progress_requested)
             && self.watchers.latest_start().is_some_and(has_begun)
         {
+            self.reported = revision;
             return Some(WatchOutput::Progress { id: None, revision });
+        }
+        if self.notify_from.take_if(|from| *from <= revision).is_some() && self.reported < revision
+        {
+            self.reported = revision;
+            let wanting = self.watchers.iter_mut().filter(|watcher| watcher.progress.is_some());
+            self.progress_due.extend(wanting.map(|watcher| watcher.id));
         }
         while let Some(id) = self.progress_due.pop_first() {
             let slot = self.watchers.slot_of(id).expect("watch: an ended watcher is not due");

@@ -22,6 +22,10 @@ pub(crate) struct ValueFiles {
     /// How many more bytes fit.
     pub(crate) room: Option<u64>,
     pub(crate) is_almost_full: bool,
+    /// Whether inline reads succeed.
+    pub(crate) is_in_page_cache: bool,
+    pub(crate) inline_reads: u64,
+    /// The reads that may have waited.
     pub(crate) reads: u64,
     pub(crate) read_bytes: usize,
     /// The offsets that were announced and not read since.
@@ -137,13 +141,13 @@ impl Folder for Values {
         Ok(self.lock().files.keys().cloned().collect())
     }
 
-    fn create(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+    fn create(&self, name: &str) -> io::Result<Box<dyn jangada_kv::ValueFile>> {
         let replaced = self.lock().files.insert(name.to_owned(), Arc::default());
         assert!(replaced.is_none(), "{name} exists");
         self.open(name)
     }
 
-    fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+    fn open(&self, name: &str) -> io::Result<Box<dyn jangada_kv::ValueFile>> {
         let file = self.lock().files.get(name).cloned().ok_or(io::ErrorKind::NotFound)?;
         Ok(Box::new(ValueFile(Disk { file, values: self.clone() })))
     }
@@ -165,6 +169,14 @@ impl Folder for Values {
         {
             values.announced.push(offset);
         }
+    }
+}
+
+impl jangada_kv::ValueFile for ValueFile {
+    fn try_read(&self, offset: u64, out: &mut [u8]) -> bool {
+        let mut values = self.0.values.lock();
+        values.inline_reads += 1;
+        values.is_in_page_cache && self.0.read(offset, out).is_ok()
     }
 }
 

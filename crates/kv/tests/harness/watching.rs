@@ -107,12 +107,14 @@ pub(crate) fn run(seed: u64, with_engine: bool) {
     let model = Model { revision: 1, ..Model::default() };
     let (watchers, ended, asleep, reading) = Default::default();
     let mut run = Run { subject, disk, model, stream, watchers, ended, asleep, reading };
-    for _ in 0..STEPS {
+    for step in 0..STEPS {
+        run.disk.values.lock().is_in_page_cache = step % 3 != 0;
         match run.subject.roll(16) {
             0..=5 => run.change(),
             6..=7 => run.create(),
             8 => run.cancel(),
             9 => run.compact(),
+            10 if run.subject.roll(2) == 0 => run.stream.notify_of_progress(),
             10 => run.stream.ask_progress(),
             11 => run.stream.interval_passed(),
             12 if with_engine => run.subject.settle(),

@@ -118,6 +118,7 @@ fn open(disk: Option<&Directory>, options: Options) -> WriteHandle {
     let storage = disk.map(|disk| disk.file().storage());
     let mut machine = WriteHandle::open(storage, options).expect("an empty or synced file opens");
     if let Some(disk) = disk {
+        disk.file().values.lock().is_in_page_cache = true;
         machine.set_replacement(Box::new(disk.clone()));
     }
     machine

@@ -21,6 +21,7 @@ mod engine;
 mod hashes;
 mod import;
 mod index_memory;
+mod inline_reads;
 mod snapshot;
 mod value_cache;
 mod value_log;
