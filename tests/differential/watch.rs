@@ -118,7 +118,10 @@ impl Side {
             return;
         }
         if response.events.is_empty() {
-            self.progress = header.revision;
+            // Jangada also notifies single watchers for a moment after a request (ADR 40).
+            if id == -1 {
+                self.progress = header.revision;
+            }
             return;
         }
         let events = self.events.entry(id).or_default();

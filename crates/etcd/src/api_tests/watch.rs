@@ -173,6 +173,20 @@ async fn progress_is_sent_only_on_request() {
     assert_eq!(in_short(&watching.next().await.events), ["c=1@4"]);
 }
 
+/// The watch cache of k8s.io/apiserver 0.38.0 asks at most every 100 ms, and reads wait for it.
+#[tokio::test]
+async fn progress_notifications_go_on_after_a_request() {
+    let server = Server::start().await;
+    let mut watching = Watching::open(&server).await;
+    watching.create(on("a")).await;
+    watching.create(pb::WatchCreateRequest { progress_notify: true, ..on("b") }).await;
+    watching.ask_progress();
+    assert_eq!(watching.next().await.watch_id, -1);
+    let revision = put(&server.fake, "c", "1");
+    let progress = watching.next().await;
+    assert_eq!((progress.watch_id, progress.header.expect("a header").revision), (1, revision));
+}
+
 #[tokio::test]
 async fn progress_notifications_are_periodic_if_requested() {
     let watch_progress_interval = Duration::from_millis(100);

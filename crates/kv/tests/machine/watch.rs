@@ -273,6 +273,27 @@ fn another_thread_reads_the_engine_and_each_stream_gets_its_part() {
 }
 
 #[test]
+fn unasked_progress_goes_once_to_each_begun_watcher_that_wants_it_after_its_events() {
+    let mut subject = Subject::open(None);
+    let mut stream = WatchStream::new(&subject.machine.reader());
+    for (progress, start_revision) in [(true, 0), (false, 0), (true, 9)] {
+        let request =
+            WatchRequest { key: "a".into(), progress, start_revision, ..Default::default() };
+        stream.create(request).expect("it is new");
+    }
+    subject.put("a", b"1");
+    subject.put("b", b"1");
+    stream.notify_of_progress();
+    let seen = sent(&mut stream);
+    assert_eq!(revisions(&seen), [2, 2]);
+    assert_eq!(seen[2..], [Sent::Progress(Some(0), 3)]);
+    stream.notify_of_progress();
+    assert_eq!(sent(&mut stream), [], "there is nothing new");
+    subject.put("b", b"2");
+    assert_eq!(sent(&mut stream), [], "the caller sets the rate");
+}
+
+#[test]
 fn progress_follows_all_events_and_skips_future_watchers() {
     let mut subject = Subject::open(None);
     let mut stream = WatchStream::new(&subject.machine.reader());

@@ -30,6 +30,7 @@ use tonic::Status;
 use super::leader::LeaderWatch;
 use super::memory::StreamMemory;
 use super::outgoing::{Outgoing, SHARED_BYTES};
+use super::prompt_progress::PromptProgress;
 use super::requests::{NO_WATCHER, answer};
 use super::ticks::Ticks;
 use crate::audit;
@@ -99,6 +100,7 @@ pub(super) struct WatchBody<B: MemberApi, R> {
     outgoing: Outgoing,
     /// The timer for progress notifications, created with the first watcher that requests them.
     progress: Option<Ticks>,
+    prompt_progress: PromptProgress,
     /// Set if the client requires a leader.
     leader: Option<LeaderWatch>,
     /// Ready when the member stops serving.
@@ -137,6 +139,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
             reading: None,
             outgoing: Outgoing::default(),
             progress: None,
+            prompt_progress: PromptProgress::default(),
             leader,
             serving: context.shutdown.watch(),
             call,
@@ -177,6 +180,11 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         {
             let period = progress_period(&self.context);
             self.progress = Some(Ticks::new(&self.context.api, period));
+        }
+        if self.progress.is_some()
+            && matches!(request.request_union, Some(RequestUnion::ProgressRequest(_)))
+        {
+            self.prompt_progress.requested();
         }
         let response =
             answer(&self.context, &mut self.user, &mut self.stream, &mut self.memory, request);
@@ -344,6 +352,9 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         if let Some(progress) = &mut self.progress {
             while progress.poll_tick(&self.context.api, task).is_ready() {
                 self.stream.interval_passed();
+            }
+            while self.prompt_progress.poll_due(&self.context.api, self.stream.len(), task) {
+                self.stream.notify_of_progress();
             }
         }
         if self.reserving.as_mut().is_some_and(|future| future.as_mut().poll(task).is_pending()) {

@@ -7,6 +7,7 @@ mod body;
 pub(super) mod leader;
 mod memory;
 mod outgoing;
+mod prompt_progress;
 mod requests;
 mod ticks;
 
