@@ -28,8 +28,8 @@ pub struct Preallocation {
     /// Released files that are not needed for reuse.
     pub(crate) remove: Vec<String>,
     pub(crate) make: Option<SpareRequest>,
-    /// For a new file in place of a released one that is too long.
-    pub(crate) unused_name: String,
+    /// For a new file in place of a released one that is too long; `None` reuses any.
+    pub(crate) unused_name: Option<String>,
 }
 
 /// The description of a spare to make.
@@ -85,8 +85,10 @@ impl Preallocation {
     fn try_run<D: Disk>(self, disk: &D) -> io::Result<Option<Spare>> {
         self.remove.iter().try_for_each(|name| remove(disk, name))?;
         let Some(make) = self.make else { return Ok(None) };
-        if make.is_oversized(disk)? {
-            let new = SpareRequest { name: self.unused_name, origin: SegmentSource::New, ..make };
+        if let Some(name) = self.unused_name
+            && make.is_oversized(disk)?
+        {
+            let new = SpareRequest { name, origin: SegmentSource::New, ..make };
             match new.run_or_remove(disk) {
                 Ok(spare) => return remove(disk, &make.name).map(|()| Some(spare)),
                 // The released file needs no new space.

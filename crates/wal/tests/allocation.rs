@@ -133,7 +133,7 @@ fn spares_follow_the_rate_of_writes_up_and_down() {
         let length = |name: String| disk.open(&name).and_then(|file| file.length());
         spares.map(|name| length(name).expect("it was listed")).max().expect("there are some") >> 20
     };
-    assert!(spare_mib_after(1, 128, 64 << 10) <= 2, "a burst of 8 MiB");
+    assert_eq!(spare_mib_after(1, 128, 64 << 10), 4, "a burst of 8 MiB");
     assert!(spare_mib_after(12, 128, 64 << 10) >= 16, "a lasting load");
     assert!(spare_mib_after(80, 500, 3000) <= 8, "small writes");
 }

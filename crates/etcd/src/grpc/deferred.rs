@@ -42,7 +42,7 @@ const RESPONSE_TXN: u8 = 4;
 const READ_AT_ONCE_BYTES: usize = 512 << 10;
 
 /// The slices of a response that are read in its connection's task, unless they need the disk. That
-/// is enough to sort a short range, and takes some hundred microseconds at most.
+/// is enough to sort a short range, and takes a millisecond or two at most.
 const INLINE_SLICES: usize = 2;
 
 /// The most slices in one step on another thread: a few milliseconds of work.

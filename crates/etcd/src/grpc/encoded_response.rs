@@ -108,7 +108,7 @@ impl Piece {
         }
     }
 
-    /// The piece's bytes. Values that are not in memory are read on another thread.
+    /// The piece's bytes. Values that the page cache lacks are read on another thread.
     async fn encode<B: MemberApi>(self, context: &Context<B>) -> Result<Bytes, ApiError> {
         let (field, part, memory) = match self {
             Piece::Encoded(bytes) => return Ok(bytes),

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use super::{BLOCK_BYTES, BatchPriority, Pending, Space, Wal};
+use super::{BatchPriority, Pending, Space, Wal};
 use crate::disk::Disk;
 use crate::error::{WalError, is_full};
 use crate::layout::{sectors, spare_name, spare_number};
@@ -44,8 +44,9 @@ const RATE_BATCHES: u64 = 4096;
 /// lasts for a thousand syncs, and a burst leaves two spares of a quarter of its size.
 const SPARE_PART: u64 = 4;
 
-/// A spare has room for this many batches like the last. One that fits none must wait for a file.
-const SPARE_BATCHES_MIN: u64 = 4;
+/// The size of spares under the lightest load. It leaves room for an occasional large batch, which
+/// would otherwise wait for a file, and on a full disk not fit into the reserve.
+const QUIET_SPARE_BYTES: u64 = 4 << 20;
 
 /// The least size of a segment with several groups, as a multiple of its header. The header grows
 /// with the number of groups, and must not fill small segments.
@@ -105,7 +106,8 @@ impl<D: Disk> Wal<D> {
             return None;
         }
         self.preparing = true;
-        Some(Preallocation { remove, make, unused_name: self.new_spare_name() })
+        let unused_name = self.may_shrink().then(|| self.new_spare_name());
+        Some(Preallocation { remove, make, unused_name })
     }
 
     /// Accepts the result of the [`Preallocation`] in progress.
@@ -170,10 +172,17 @@ impl<D: Disk> Wal<D> {
     /// Lets the size of the next spares follow the rate of writes, once a segment has filled up. It
     /// at most doubles, since it may have shrunk for lack of space.
     pub(super) fn resize_spares(&mut self) {
-        let least = SPARE_BATCHES_MIN * self.last_batch_bytes().max(BLOCK_BYTES);
+        let kept = if self.may_shrink() { 0 } else { self.segment_bytes };
+        let least = QUIET_SPARE_BYTES.max(2 * self.last_batch_bytes()).max(kept);
         let wanted = (self.filled_bytes / SPARE_PART).max(least);
         let bytes = wanted.min(2 * self.segment_bytes).max(self.options.segment_bytes_min);
         self.segment_bytes = sectors(bytes.min(self.options.segment_bytes_max));
+    }
+
+    /// With several groups, a full disk is freed by rewriting an old segment into the spares. They
+    /// must therefore stay as large.
+    fn may_shrink(&self) -> bool {
+        !self.groups.is_shared()
     }
 
     /// Notes the bytes of a batch's entries, from which the preparation of spares follows.
