@@ -173,8 +173,16 @@ impl Etcd<'_> {
 
     /// Grants the wanted leases that the target lacks, and revokes other leases that have no keys.
     /// Revoking a lease with keys would make a revision that the source does not have.
-    pub(super) async fn set_leases(&mut self, wanted: &Leases) -> Result<(), Failure> {
+    pub(super) async fn set_leases(
+        &mut self,
+        revision: i64,
+        wanted: &Leases,
+    ) -> Result<(), Failure> {
         self.target.update_leases(&mut self.leases).await?;
+        // A missing lease may just have ended there. A new grant would hide why keys are gone.
+        if wanted.keys().any(|id| !self.leases.contains_key(id)) {
+            self.check_revision(revision).await?;
+        }
         for (id, ttl) in self.leases.clone() {
             if id == LOCK || wanted.get(&id) == Some(&ttl) {
                 continue;

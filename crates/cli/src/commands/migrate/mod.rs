@@ -274,7 +274,7 @@ impl Migration<'_> {
         let leases = self.source.update_leases(&mut self.leases);
         let (last, ()) = tokio::try_join!(self.source.revision(), leases)?;
         self.catch_up(last).await?;
-        self.target.set_leases(epoch, &self.leases).await?;
+        self.target.set_leases(epoch, self.feed.position(), &self.leases).await?;
         if !self.compare().await? {
             return Err(start_again("the last revision cannot be compared"));
         }
@@ -371,7 +371,7 @@ impl Migration<'_> {
 
     async fn copy_leases(&mut self, epoch: u64) -> Result<(), Failure> {
         self.source.update_leases(&mut self.leases).await?;
-        self.target.set_leases(epoch, &self.leases).await
+        self.target.set_leases(epoch, self.feed.position(), &self.leases).await
     }
 
     /// Repeats the source's compaction, and fails if the sides differ at the last copied revision.

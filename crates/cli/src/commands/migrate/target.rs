@@ -106,10 +106,15 @@ impl Target<'_> {
         }
     }
 
-    /// Gives the target these leases, and removes others that have no keys.
-    pub(super) async fn set_leases(&mut self, epoch: u64, wanted: &Leases) -> Result<(), Failure> {
+    /// Gives the target at `revision` these leases, and removes others that have no keys.
+    pub(super) async fn set_leases(
+        &mut self,
+        epoch: u64,
+        revision: i64,
+        wanted: &Leases,
+    ) -> Result<(), Failure> {
         if let Some(etcd) = &mut self.etcd {
-            return etcd.set_leases(wanted).await;
+            return etcd.set_leases(revision, wanted).await;
         }
         let mut changes = wanted.clone();
         for lease in
