@@ -22,7 +22,8 @@ type Contents = (u32, usize);
 
 fn put(index: u64) -> Entry {
     let key = Bytes::from(format!("key-{:02}", index % 40));
-    let value = Bytes::from(vec![index as u8; 200]);
+    // Short enough to stay in the engine's file, which is all that this test copies.
+    let value = Bytes::from(vec![index as u8; 120]);
     let command = encode(&Command::Put(PutRequest { key, value, ..PutRequest::default() }));
     let mut buffer = EntryBuilder::buffer(command.len());
     buffer.extend_from_slice(&command);
