@@ -168,6 +168,18 @@ fn bench_idle_watchers_reaches_its_samples_in_both_layouts() {
     }
 }
 
+#[test]
+fn bench_watch_caches_reads_beside_writers_with_and_without_notifications() {
+    let words = ["watch-caches", "--resources=4", "--writers=2", "--duration=300ms"];
+    let report = compare_with_itself(&words);
+    for scenario in ["requests alone", "with progress_notify"] {
+        for metric in ["median read, ms", "puts a second"] {
+            let values = &row(&report, &format!("{scenario}: {metric}"))["values"];
+            assert!(values[1][0].as_f64() > Some(0.0), "{report}");
+        }
+    }
+}
+
 /// Runs `bench groups` with a small load, and checks that it removes its data.
 fn bench_groups(words: &[&str]) -> std::process::Output {
     let folder = tempfile::tempdir().unwrap();

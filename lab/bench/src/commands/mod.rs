@@ -20,6 +20,7 @@ mod snapshot;
 mod table;
 mod targets;
 mod watch;
+mod watch_caches;
 mod zookeeper;
 
 use std::path::Path;
@@ -114,6 +115,7 @@ impl Bench {
             BenchCommand::Baseline(options) => baseline::run(line, options),
             BenchCommand::Watch(options) => watch::run(line, options),
             BenchCommand::Resume(options) => resume::run(line, options),
+            BenchCommand::WatchCaches(options) => watch_caches::run(line, options),
             BenchCommand::IdleWatchers(options) => idle_watchers::run(line, options),
             BenchCommand::Groups(options) => groups::run(line, options),
             BenchCommand::GroupsHost(options) => groups::run_host(options),

@@ -178,6 +178,17 @@ and checks that 100 of the watchers receive an event. Memory is the growth of
 RssAnon. With a stream for each watcher, etcd needs several gigabytes. Without
 an etcd the command measures only Jangada.")]
     IdleWatchers(IdleWatchers),
+    /// Read through watch caches, as Kubernetes does.
+    #[command(after_help = "\
+Examples:
+  jangada bench watch-caches --etcd /opt/etcd/etcd
+  jangada bench watch-caches --resources 1 --writers 1
+
+Each run starts three members in a temporary folder in --dir. Each resource has
+a watch that asks for progress every 100 ms, while clients write other keys. A
+read gets the revision, and waits until one of the watches has reached it.
+Without an etcd the command measures only Jangada.")]
+    WatchCaches(WatchCaches),
     /// Open many idle connections, and measure their cost.
     #[command(after_help = CONNECTIONS_BENCH_AFTER_HELP)]
     Connections(ConnectionsBench),
@@ -471,6 +482,25 @@ pub(super) struct Resume {
     /// Time limit for catching up
     #[arg(long, default_value = "30s", value_parser = duration)]
     pub(super) patience: Duration,
+    /// Number of runs; prints medians
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) runs: u32,
+    #[command(flatten)]
+    pub(super) clusters: Clusters,
+}
+
+/// Options of `bench watch-caches`.
+#[derive(Args, Clone, Debug)]
+pub(super) struct WatchCaches {
+    /// Number of watch caches
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) resources: u32,
+    /// Number of clients that write
+    #[arg(long, default_value_t = 64)]
+    pub(super) writers: usize,
+    /// Duration of each run
+    #[arg(long, default_value = "5s", value_parser = duration)]
+    pub(super) duration: Duration,
     /// Number of runs; prints medians
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
