@@ -284,14 +284,20 @@ impl Batch {
     /// Like [`Batch::whole_row`]. A large value is shared with the batch instead of being copied.
     pub(crate) fn content(&self, revision: Revision) -> Option<Content> {
         let row = self.whole_row(revision)?;
-        let of_row = |(at, _): &(usize, Bytes)| self.version_id(*at).revision;
-        Some(match self.large_rows.binary_search_by_key(&revision, of_row) {
-            Ok(large) => {
-                let value = self.large_rows[large].1.slice_ref(row.value);
+        Some(match self.large_row(revision) {
+            Some(sealed) => {
+                let value = sealed.slice_ref(row.value);
                 Content { create: row.create, version: row.version, value, lease: row.lease }
             }
-            Err(_) => Content::of(&row),
+            None => Content::of(&row),
         })
+    }
+
+    /// The sealed row of a change, if it has a buffer of its own, which a reader may share.
+    pub(crate) fn large_row(&self, revision: Revision) -> Option<&Bytes> {
+        let of_row = |(at, _): &(usize, Bytes)| self.version_id(*at).revision;
+        let large = self.large_rows.binary_search_by_key(&revision, of_row).ok()?;
+        Some(&self.large_rows[large].1)
     }
 
     pub(crate) fn has_room_for(&self, next: &Batch) -> bool {

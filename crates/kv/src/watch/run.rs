@@ -2,7 +2,7 @@
 //!
 //! Each is a complete `events` field of etcd's `WatchResponse`, so a response only adds a header.
 //! Events are encoded in small rounds of two steps, so that no disk is read while the store is
-//! locked. Step one copies the rows that are in memory. Step two reads the others from the value
+//! locked. Step one takes the rows that are in memory. Step two reads the others from the value
 //! log, and needs a snapshot of the engine only for rows whose pointers are not cached.
 //!
 //! Invariants:
@@ -180,13 +180,15 @@ struct Planned {
 enum Source {
     /// In [`Round::copied`].
     Copied(Range<usize>),
+    /// A large row, which is shared with its batch so that it is not copied under the lock.
+    Shared(Bytes),
     Disk(Revision),
 }
 
 impl Planned {
     fn on_disk(&self) -> impl Iterator<Item = Revision> {
         std::iter::once(&self.kv).chain(&self.prev_kv).filter_map(|source| match source {
-            Source::Copied(_) => None,
+            Source::Copied(_) | Source::Shared(_) => None,
             Source::Disk(revision) => Some(*revision),
         })
     }
@@ -201,18 +203,18 @@ impl Round {
         wanted: &[Wanted],
         access: DiskAccess,
     ) -> Result<(), Absent> {
-        let mut stored_bytes = 0;
+        let mut uncopied_bytes = 0;
         for &wanted in wanted {
             let event = match self.plan_event(store, part, wanted, access) {
                 Ok(event) => event,
                 Err(absent) if self.events.is_empty() => return Err(absent),
                 Err(_) => break,
             };
-            if matches!(event.kv, Source::Disk(_)) {
-                stored_bytes += part.row_bytes(wanted.at);
+            if !matches!(event.kv, Source::Copied(_)) {
+                uncopied_bytes += part.row_bytes(wanted.at);
             }
             self.events.push(event);
-            if self.copied.len() + stored_bytes >= ROUND_BYTES {
+            if self.copied.len() + uncopied_bytes >= ROUND_BYTES {
                 break;
             }
         }
@@ -245,8 +247,11 @@ impl Round {
             // A deletion's row lacks the revision, which the event needs.
             return Ok(self.copy(RowView { key, main: change.main, ..RowView::default() }));
         }
-        if let Some(row) = store.closed_batch(change.main).and_then(|batch| batch.whole_row(change))
-        {
+        let batch = store.closed_batch(change.main);
+        if let Some(sealed) = batch.and_then(|batch| batch.large_row(change)) {
+            return Ok(Source::Shared(sealed.slice(..sealed.len() - ROW_CRC_BYTES)));
+        }
+        if let Some(row) = batch.and_then(|batch| batch.whole_row(change)) {
             return Ok(self.copy(row));
         }
         if change.main < store.compact_revision() {
@@ -385,9 +390,10 @@ impl Round {
         Ok(Run { form: planned[0].wanted.form, events, bytes: bytes.into() })
     }
 
-    fn fields(&self, event: &Planned) -> Result<Fields<'_>, EngineError> {
-        let message = |source: &Source| match source {
+    fn fields<'a>(&'a self, event: &'a Planned) -> Result<Fields<'a>, EngineError> {
+        let message = |source: &'a Source| match source {
             Source::Copied(range) => &self.copied[range.clone()],
+            Source::Shared(message) => &message[..],
             Source::Disk(revision) => &self.read[revision][..],
         };
         let VersionId { revision, tombstone } = event.version_id;
