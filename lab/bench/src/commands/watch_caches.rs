@@ -80,7 +80,7 @@ async fn read_during(
     let connected = connection::connect(&puts.endpoints[1], &puts.access).await;
     let (_, mut client) = connected.map_err(Status::unavailable)?;
     let writers = spawn_blocking(move || load::run(&puts, &|_| {}));
-    let mut reads = Recorder::default();
+    let (mut reads, mut previous) = (Recorder::default(), 0);
     while !writers.is_finished() {
         let begin = Instant::now();
         let request = pb::RangeRequest { key: "/registry".into(), ..Default::default() };
@@ -89,7 +89,10 @@ async fn read_during(
         if !matches!(tokio::time::timeout(CACHE_TIMEOUT, reached).await, Ok(Ok(_))) {
             return Err(Status::aborted(format!("a cache has not reached revision {revision}")));
         }
-        reads.record(begin.elapsed());
+        // Before and after the puts, many quick reads find the same revision.
+        if revision > std::mem::replace(&mut previous, revision) {
+            reads.record(begin.elapsed());
+        }
     }
     let report = writers.await.expect("the writers do not panic");
     let report = report.map_err(|error| Status::unknown(error.to_string()))?;
