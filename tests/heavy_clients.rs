@@ -92,10 +92,11 @@ fn slow_readers_delay_no_list_and_no_snapshot_from_their_address() {
 fn when_slow_readers_have_all_memory_small_lists_pass_and_a_large_one_displaces_them() {
     run(LIMIT, async {
         let mut target = Target::with_client_memory(32 << 20).await;
-        // A response holds short values in memory. Long ones count only until the engine has them.
+        // A response holds keys and short values. Long ones count only until the engine has them.
         for txn in 0..240 {
             let put = |number| {
-                let (key, value) = (format!("big/{txn}/{number}").into(), vec![b'v'; 400].into());
+                let (key, value) =
+                    (format!("big/{txn}/{number:0303}").into(), vec![b'v'; 100].into());
                 let put = pb::PutRequest { key, value, ..Default::default() };
                 pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
             };
