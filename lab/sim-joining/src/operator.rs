@@ -211,6 +211,11 @@ impl Operator {
         let says_why = receptions.iter().any(|reception| {
             !reception.reason().is_empty() || reception.journal().count(EventKind::Sighting) > 0
         });
+        // After the loss of all disks, files that could not follow a reconfig found an ensemble
+        // with a server that is gone. The leader names that server on its page.
+        let mut notices = receptions.iter().flat_map(|reception| reception.journal().notices());
+        let has_stale_files = self.world.has_reconfig && !self.world.are_files_writable;
+        let says_why = says_why || has_stale_files && notices.any(|notice| notice.kind.is_none());
         let mut members = self.list.values().filter_map(|at| self.world.member_on(*at));
         let logs_why = members.any(|member| member.status().is_recovering);
         checks.require(says_why || logs_why || is_drastic, "a cluster that waits says why", || {
