@@ -358,10 +358,14 @@ impl Operator {
     /// Sends ZooKeeper's `reconfig` until it succeeds.
     async fn reconfigure(&self, list: &List) -> Result<(), Stuck> {
         let (command, cluster) = (Command::Reconfig(lines_of(list)), self.cluster);
+        // After the loss of its disks, the ensemble may have been founded anew.
+        let is_ours = |member: &SimMember| {
+            Some(member.status().cluster_id) == cluster || self.world.checks.may_wait.get()
+        };
         let sent = async || loop {
             let member =
                 pick(self.list.values()).and_then(|machine| self.world.member_on(*machine));
-            if let Some(member) = member.filter(|it| Some(it.status().cluster_id) == cluster)
+            if let Some(member) = member.filter(is_ours)
                 && timeout(PATIENCE.0, propose(&member, &command)).await.flatten().is_some()
             {
                 return;
