@@ -254,7 +254,15 @@ impl Share {
             if let Some(output) = until_busy.await {
                 return output;
             }
-            turn = Some(self.next_turn().await);
+            // While turns are free, queueing would rouse a second thread and poll the connection
+            // for nothing. So it takes its turn only once it has work again.
+            if self.has_room(Resource::Threads) {
+                until_woken().await;
+                turn = self.try_reserve(Resource::Threads, 1);
+            }
+            if turn.is_none() {
+                turn = Some(self.next_turn().await);
+            }
         }
     }
 
@@ -304,6 +312,12 @@ impl Share {
     pub(super) fn close(&self) {
         self.0.close();
     }
+}
+
+/// Returns when the task is polled again. The caller must have registered its waker somewhere.
+async fn until_woken() {
+    let mut polled = Poll::Pending;
+    poll_fn(|_| std::mem::replace(&mut polled, Poll::Ready(()))).await;
 }
 
 /// A request in a pool's queue. If it is cancelled, it gives up its place or what it was granted.

@@ -1,7 +1,9 @@
-use std::future::pending;
+use std::cell::Cell;
+use std::future::{pending, poll_fn};
 use std::io::{ErrorKind, Write};
 use std::num::NonZeroU32;
 use std::pin::Pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -63,6 +65,34 @@ async fn a_lone_connection_gets_the_whole_total_without_waiting() {
     assert!(slot.share().try_reserve(Resource::Responses, 1000 * MIB).is_some());
     let Usage { used, waited, refused, .. } = usage(&limiter, Resource::Responses);
     assert_eq!((used, waited, refused), (0, 0, 0));
+}
+
+/// Work that is busy whenever it is polled, and never wakes itself. It counts its polls.
+async fn busy(polls: &Cell<u32>) {
+    poll_fn(|_| {
+        polls.set(polls.get() + 1);
+        std::thread::sleep(TURN);
+        Poll::<()>::Pending
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_busy_connection_needs_a_turn_but_takes_a_free_one_only_when_it_is_woken() {
+    let limiter = limiter();
+    let (slot, other) = (connect(&limiter, 1), connect(&limiter, 2));
+    let polls = Cell::new(0);
+    let mut held = Box::pin(slot.hold(busy(&polls)));
+    let mut wake = || {
+        assert!(held.as_mut().now_or_never().is_none());
+        polls.get()
+    };
+    assert_eq!((wake(), wake()), (1, 2));
+    let only_turn = other.share().try_reserve(Resource::Threads, 1).expect("the turn is free");
+    assert_eq!((wake(), wake()), (2, 2));
+    drop(only_turn);
+    // After a wait, it first lets the quiet connections run.
+    assert_eq!((wake(), wake()), (2, 3));
 }
 
 #[tokio::test]
