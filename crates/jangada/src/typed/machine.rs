@@ -1,6 +1,6 @@
 //! The traits that an application implements.
 
-use std::io::{self, BufReader, BufWriter, Write};
+use std::io;
 use std::time::{Duration, SystemTime};
 
 use jangada_entry::Header;
@@ -36,8 +36,11 @@ pub(crate) const STREAM_BUFFER_BYTES: usize = 64 << 10;
 /// variants. You may therefore reorder them, or add a field with `#[serde(default)]`, and still
 /// read the logs and snapshots of earlier builds. You may not rename them. Also note:
 ///
-/// - MessagePack has only one null, so `Some(None)` and `Some(())` are decoded as `None`. Use an
-///   enum where that difference matters.
+/// - A type must read what it writes. One with `skip_serializing_if` but without `default` does
+///   not, nor does a 128-bit integer within an enum with `tag` or `untagged`, or within a flattened
+///   field. Such a command is refused. Such a state stops the member at its next snapshot, with the
+///   field in the error, and the log is kept for a corrected build.
+/// - In those same places, serde cannot give a variant of a plain enum its first field.
 /// - Serde encodes a `Vec<u8>` number by number. For large values, `serde_bytes` or `bytes::Bytes`
 ///   is smaller and faster.
 /// - Serde is recursive. A command with more than 256 levels of collections, structs and variants
@@ -213,6 +216,9 @@ impl Context {
 /// - Nothing is applied during the clone, and the clone stays in memory until it is written. A
 ///   large state should therefore be copy-on-write: a persistent collection, or shards in `Arc`s
 ///   that you change with `Arc::make_mut`.
+/// - The state is read back while it is written, to prove that it can be loaded. To save memory,
+///   large collections then receive only their first elements. If your `Deserialize` objects to
+///   that, it should return an error and not panic. It then gets all of them.
 /// - A clone must not change with its original, as one that shares an `Arc<Mutex<_>>` does.
 /// - Loading replaces the whole value, so fields with `#[serde(skip)]` return to their defaults. If
 ///   the state holds a channel or a setting of this process, implement the trait yourself, on a
@@ -246,15 +252,11 @@ pub trait Snapshot {
 impl<T: Clone + Serialize + DeserializeOwned + Send + 'static> Snapshot for T {
     fn view(&self) -> View {
         let state = self.clone();
-        View::new(move |output| {
-            let mut output = BufWriter::with_capacity(STREAM_BUFFER_BYTES, output);
-            encoding::write(&state, &mut output)?;
-            output.flush()
-        })
+        View::new(move |output| encoding::write_state(&state, output))
     }
 
     fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
-        *self = encoding::read_to_end(BufReader::with_capacity(STREAM_BUFFER_BYTES, input))?;
+        *self = encoding::read_state(input)?;
         Ok(())
     }
 

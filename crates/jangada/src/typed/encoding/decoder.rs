@@ -1,0 +1,475 @@
+//! Reads what the encoder has written.
+
+use std::any::type_name;
+use std::io::{self, BufRead, Read};
+use std::marker::PhantomData;
+
+use rmp::Marker;
+use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, Visitor};
+
+use super::read_back::Trail;
+use super::{COMMAND_DEPTH_MAX, Error, IS_HUMAN_READABLE, extension};
+
+/// Limits what is allocated for a text before its bytes arrive, since its length may be damaged.
+const RESERVED_BYTES_MAX: usize = 16 << 20;
+
+/// The beginning of a value. Numbers in texts, bytes, sequences and maps are their lengths.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Token {
+    Null,
+    Some,
+    Bool(bool),
+    Unsigned(u64),
+    Signed(i64),
+    U128,
+    I128,
+    F32(f32),
+    F64(f64),
+    Text(u32),
+    Bytes(u32),
+    Sequence(Option<u32>),
+    Map(Option<u32>),
+    End,
+}
+
+/// Reads one value. Only the decoder of a state keeps its [`Trail`], so commands do not pay for it.
+pub(super) struct Decoder<R, const IS_STATE: bool> {
+    input: R,
+    peeked: Option<Token>,
+    depth_left: usize,
+    pub(super) trail: Trail,
+}
+
+impl<R: BufRead> Decoder<R, false> {
+    #[inline]
+    pub(super) fn of_command(input: R) -> Self {
+        Decoder { input, peeked: None, depth_left: COMMAND_DEPTH_MAX, trail: Trail::new(None) }
+    }
+}
+
+impl<R: BufRead> Decoder<R, true> {
+    /// A state may have any depth, because the commands that have built it are committed.
+    pub(super) fn of_state(input: R, whole_types: Option<Vec<&'static str>>) -> Self {
+        Decoder { input, peeked: None, depth_left: usize::MAX, trail: Trail::new(whole_types) }
+    }
+}
+
+impl<'de, R: BufRead, const IS_STATE: bool> Decoder<R, IS_STATE> {
+    #[inline]
+    pub(super) fn read_to_end<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
+        let value = self.value(PhantomData)?;
+        match self.peeked.is_none() && self.input.fill_buf()?.is_empty() {
+            true => Ok(value),
+            false => Err(Error::invalid("more bytes follow the value")),
+        }
+    }
+
+    /// Reads a value of a known type. Each part of a larger value passes through here.
+    #[inline]
+    fn value<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
+        if !IS_STATE {
+            return seed.deserialize(self);
+        }
+        let entered = self.trail.enter(type_name::<S::Value>());
+        let value = seed.deserialize(&mut *self);
+        self.trail.leave(entered, value.as_ref().err());
+        value
+    }
+
+    #[inline]
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
+        let mut bytes = [0; N];
+        self.input.read_exact(&mut bytes)?;
+        self.count(N);
+        Ok(bytes)
+    }
+
+    #[inline]
+    fn count(&mut self, bytes: usize) {
+        if IS_STATE {
+            self.trail.position += bytes as u64;
+        }
+    }
+
+    #[inline]
+    fn peek(&mut self) -> Result<Token, Error> {
+        let token = self.token()?;
+        Ok(*self.peeked.insert(token))
+    }
+
+    /// Takes the next token if it is this one.
+    #[inline]
+    fn takes(&mut self, token: Token) -> Result<bool, Error> {
+        Ok(self.peek()? == token && self.peeked.take().is_some())
+    }
+
+    #[inline]
+    fn token(&mut self) -> Result<Token, Error> {
+        if let Some(token) = self.peeked.take() {
+            return Ok(token);
+        }
+        macro_rules! read {
+            ($kind:ty) => {
+                <$kind>::from_be_bytes(self.array()?)
+            };
+        }
+        Ok(match Marker::from_u8(read!(u8)) {
+            Marker::Null => Token::Null,
+            Marker::True => Token::Bool(true),
+            Marker::False => Token::Bool(false),
+            Marker::FixPos(number) => Token::Unsigned(number.into()),
+            Marker::U8 => Token::Unsigned(read!(u8).into()),
+            Marker::U16 => Token::Unsigned(read!(u16).into()),
+            Marker::U32 => Token::Unsigned(read!(u32).into()),
+            Marker::U64 => Token::Unsigned(read!(u64)),
+            Marker::FixNeg(number) => Token::Signed(number.into()),
+            Marker::I8 => Token::Signed(read!(i8).into()),
+            Marker::I16 => Token::Signed(read!(i16).into()),
+            Marker::I32 => Token::Signed(read!(i32).into()),
+            Marker::I64 => Token::Signed(read!(i64)),
+            Marker::F32 => Token::F32(read!(f32)),
+            Marker::F64 => Token::F64(read!(f64)),
+            Marker::FixStr(length) => Token::Text(length.into()),
+            Marker::Str8 => Token::Text(read!(u8).into()),
+            Marker::Str16 => Token::Text(read!(u16).into()),
+            Marker::Str32 => Token::Text(read!(u32)),
+            Marker::Bin8 => Token::Bytes(read!(u8).into()),
+            Marker::Bin16 => Token::Bytes(read!(u16).into()),
+            Marker::Bin32 => Token::Bytes(read!(u32)),
+            Marker::FixArray(length) => Token::Sequence(Some(length.into())),
+            Marker::Array16 => Token::Sequence(Some(read!(u16).into())),
+            Marker::Array32 => Token::Sequence(Some(read!(u32))),
+            Marker::FixMap(length) => Token::Map(Some(length.into())),
+            Marker::Map16 => Token::Map(Some(read!(u16).into())),
+            Marker::Map32 => Token::Map(Some(read!(u32))),
+            marker => self.extension(marker)?,
+        })
+    }
+
+    fn extension(&mut self, marker: Marker) -> Result<Token, Error> {
+        let kind = i8::from_be_bytes(self.array()?);
+        let is_empty = marker == Marker::FixExt1 && self.array()? == [0];
+        Ok(match kind {
+            extension::SOME if is_empty => Token::Some,
+            extension::SEQUENCE if is_empty => Token::Sequence(None),
+            extension::MAP if is_empty => Token::Map(None),
+            extension::END if is_empty => Token::End,
+            extension::U128 if marker == Marker::FixExt16 => Token::U128,
+            extension::I128 if marker == Marker::FixExt16 => Token::I128,
+            _ => return Err(Error::invalid("unknown extension of MessagePack")),
+        })
+    }
+
+    /// Passes the next `length` bytes to `visit`, without a copy if they are buffered.
+    #[inline]
+    fn bytes<T>(
+        &mut self,
+        length: u32,
+        visit: impl FnOnce(&[u8], &mut Trail) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let length = length as usize;
+        self.count(length);
+        if let Some(bytes) = self.input.fill_buf()?.get(..length) {
+            let value = visit(bytes, &mut self.trail);
+            self.input.consume(length);
+            return value;
+        }
+        visit(&self.copy(length)?, &mut self.trail)
+    }
+
+    fn copy(&mut self, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(length.min(RESERVED_BYTES_MAX));
+        (&mut self.input).take(length as u64).read_to_end(&mut bytes)?;
+        if bytes.len() == length { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    }
+
+    /// Reads one level deeper. `visit` must take all `left` items, or all up to the end mark.
+    #[inline]
+    fn items<T>(
+        &mut self,
+        left: Option<u32>,
+        visit: impl FnOnce(&mut Items<'_, R, IS_STATE>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let depth_left = self.depth_left.checked_sub(1);
+        self.depth_left = depth_left.ok_or_else(|| Error::invalid("it is nested too deeply"))?;
+        let (start, path_bytes) = (Some(self.trail.position), self.trail.path.len());
+        let mut items = Items { decoder: self, left, start, path_bytes };
+        let value = visit(&mut items).and_then(|value| match items.advance()? {
+            true => Err(Error::invalid("it has more elements than its type")),
+            false => Ok(value),
+        });
+        self.depth_left += 1;
+        value
+    }
+}
+
+#[inline]
+fn text(bytes: &[u8]) -> Result<&str, Error> {
+    str::from_utf8(bytes).map_err(Error::invalid)
+}
+
+impl<'de, R: BufRead, const IS_STATE: bool> Deserializer<'de> for &mut Decoder<R, IS_STATE> {
+    type Error = Error;
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf
+        unit seq map ignored_any
+    }
+
+    fn is_human_readable(&self) -> bool {
+        IS_HUMAN_READABLE
+    }
+
+    #[inline]
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.token()? {
+            Token::Null => visitor.visit_unit(),
+            Token::Some => self.items(Some(0), |items| visitor.visit_some(&mut *items.decoder)),
+            Token::Bool(value) => visitor.visit_bool(value),
+            Token::Unsigned(number) => visitor.visit_u64(number),
+            Token::Signed(number) => visitor.visit_i64(number),
+            Token::U128 => visitor.visit_u128(u128::from_be_bytes(self.array()?)),
+            Token::I128 => visitor.visit_i128(i128::from_be_bytes(self.array()?)),
+            Token::F32(number) => visitor.visit_f32(number),
+            Token::F64(number) => visitor.visit_f64(number),
+            Token::Text(length) => self.bytes(length, |bytes, _| visitor.visit_str(text(bytes)?)),
+            Token::Bytes(length) => self.bytes(length, |bytes, _| visitor.visit_bytes(bytes)),
+            Token::Sequence(length) => self.items(length, |items| visitor.visit_seq(items)),
+            Token::Map(length) => self.items(length, |items| visitor.visit_map(items)),
+            Token::End => Err(Error::invalid("a value is missing")),
+        }
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if self.takes(Token::Null)? {
+            return visitor.visit_none();
+        }
+        match self.peek()? {
+            Token::Some => self.deserialize_any(visitor),
+            _ => visitor.visit_some(self),
+        }
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    /// A tuple or an array has a fixed length, so it is never thinned, although its parts may be.
+    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Error> {
+        let Token::Sequence(length) = self.peek()? else { return self.deserialize_any(visitor) };
+        self.peeked = None;
+        self.items(length, |items| {
+            items.start = None;
+            visitor.visit_seq(items)
+        })
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        length: usize,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_tuple(length, visitor)
+    }
+
+    /// Ignores the fields that a later build has added.
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        de::VariantAccess::unit_variant(self)?;
+        visitor.visit_unit()
+    }
+
+    /// Also reads what an earlier build has written, in which the struct had no fields.
+    #[inline]
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        _: &[&str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        if self.peek()? == Token::Null {
+            self.peeked = Some(Token::Map(Some(0)));
+        }
+        self.deserialize_any(visitor)
+    }
+
+    #[inline]
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &str,
+        _: &[&str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        if !self.takes(Token::Map(Some(1)))? {
+            return visitor.visit_enum(Variant { decoder: self, has_content: false });
+        }
+        self.items(Some(0), |items| {
+            visitor.visit_enum(Variant { decoder: &mut *items.decoder, has_content: true })
+        })
+    }
+
+    #[inline]
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let Token::Text(length) = self.peek()? else { return self.deserialize_any(visitor) };
+        self.peeked = None;
+        self.bytes(length, |bytes, trail| {
+            let name = text(bytes)?;
+            if IS_STATE {
+                trail.path.extend([".", name]);
+            }
+            visitor.visit_str(name)
+        })
+    }
+}
+
+/// The elements of a sequence, or the entries of a map.
+struct Items<'a, R, const IS_STATE: bool> {
+    decoder: &'a mut Decoder<R, IS_STATE>,
+    /// `None` until the end mark, if their number is not known.
+    left: Option<u32>,
+    /// The position of the first item, if the collection may be thinned.
+    start: Option<u64>,
+    /// The length of the path that leads to the collection.
+    path_bytes: usize,
+}
+
+impl<R: BufRead, const IS_STATE: bool> Items<'_, R, IS_STATE> {
+    /// Begins the next item, and returns whether there is one.
+    #[inline]
+    fn advance(&mut self) -> Result<bool, Error> {
+        if IS_STATE {
+            self.decoder.trail.path.truncate(self.path_bytes);
+        }
+        match self.left {
+            Some(0) => return Ok(false),
+            Some(left) => self.left = Some(left - 1),
+            None if self.decoder.takes(Token::End)? => {
+                self.left = Some(0);
+                return Ok(false);
+            }
+            None => {}
+        }
+        Ok(true)
+    }
+
+    /// Reads the next item. If a state is only being read back and this collection has grown large,
+    /// reads all remaining items instead, and drops each at once.
+    #[inline]
+    fn next_kept<T>(
+        &mut self,
+        next: impl Fn(&mut Self) -> Result<Option<T>, Error>,
+    ) -> Result<Option<T>, Error> {
+        if !IS_STATE || self.start.is_none_or(|start| self.decoder.trail.keeps_items_from(start)) {
+            return next(self);
+        }
+        while next(self)?.is_some() {
+            self.decoder.trail.dropped += 1;
+        }
+        Ok(None)
+    }
+}
+
+impl<'de, R: BufRead, const IS_STATE: bool> de::SeqAccess<'de> for Items<'_, R, IS_STATE> {
+    type Error = Error;
+
+    #[inline]
+    fn next_element_seed<S>(&mut self, seed: S) -> Result<Option<S::Value>, Error>
+    where
+        S: DeserializeSeed<'de>,
+    {
+        self.advance()?.then(|| self.decoder.value(seed)).transpose()
+    }
+
+    #[inline]
+    fn next_element<T: Deserialize<'de>>(&mut self) -> Result<Option<T>, Error> {
+        self.next_kept(|items| items.next_element_seed(PhantomData))
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        self.left.map(|left| left as usize)
+    }
+}
+
+impl<'de, R: BufRead, const IS_STATE: bool> de::MapAccess<'de> for Items<'_, R, IS_STATE> {
+    type Error = Error;
+
+    #[inline]
+    fn next_key_seed<S>(&mut self, seed: S) -> Result<Option<S::Value>, Error>
+    where
+        S: DeserializeSeed<'de>,
+    {
+        self.advance()?.then(|| seed.deserialize(&mut *self.decoder)).transpose()
+    }
+
+    #[inline]
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
+        self.decoder.value(seed)
+    }
+
+    fn next_entry<K, V>(&mut self) -> Result<Option<(K, V)>, Error>
+    where
+        K: Deserialize<'de>,
+        V: Deserialize<'de>,
+    {
+        self.next_kept(|items| items.next_entry_seed(PhantomData, PhantomData))
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        self.left.map(|left| left as usize)
+    }
+}
+
+/// The name of a variant. One without content reads as if a null followed.
+struct Variant<'a, R, const IS_STATE: bool> {
+    decoder: &'a mut Decoder<R, IS_STATE>,
+    has_content: bool,
+}
+
+impl<'a, 'de, R: BufRead, const IS_STATE: bool> de::EnumAccess<'de> for Variant<'a, R, IS_STATE> {
+    type Error = Error;
+    type Variant = &'a mut Decoder<R, IS_STATE>;
+
+    #[inline]
+    fn variant_seed<S>(self, seed: S) -> Result<(S::Value, Self::Variant), Error>
+    where
+        S: DeserializeSeed<'de>,
+    {
+        let name = seed.deserialize(&mut *self.decoder)?;
+        if !self.has_content {
+            self.decoder.peeked = Some(Token::Null);
+        }
+        Ok((name, self.decoder))
+    }
+}
+
+impl<'de, R: BufRead, const IS_STATE: bool> de::VariantAccess<'de> for &mut Decoder<R, IS_STATE> {
+    type Error = Error;
+
+    /// Ignores the fields that a later build has added.
+    fn unit_variant(self) -> Result<(), Error> {
+        match self.peek()? {
+            Token::Map(_) => IgnoredAny::deserialize(self).map(|IgnoredAny| ()),
+            _ => <()>::deserialize(self),
+        }
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
+        self.value(seed)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_tuple(length, visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(self, _: &[&str], visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_struct("", &[], visitor)
+    }
+}

@@ -1,0 +1,187 @@
+//! Reads a state back while it is written, without holding a second copy.
+//!
+//! The log is purged behind a saved state, so a state that cannot be loaded would be lost. Only its
+//! own `Deserialize` can tell, and that builds the whole value. So the decoder *thins* it: once a
+//! collection has [`KEPT_BYTES_MAX`], each further element is decoded and dropped at once.
+//!
+//! Some types notice that, such as a matrix that checks its size. An error of a value with a
+//! thinned part thus proves nothing. The state is then read again, with the values of that type
+//! left whole.
+
+use std::any::type_name;
+use std::io::{self, BufWriter, Read, Write};
+use std::sync::mpsc::{self, Receiver, SyncSender};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::decoder::Decoder;
+use super::{Error, buffered, write};
+use crate::typed::machine::STREAM_BUFFER_BYTES;
+
+/// The encoded bytes of one collection that stay in memory. Small collections thus stay whole.
+pub(super) const KEPT_BYTES_MAX: u64 = 256 << 10;
+
+/// By how many buffers the writer may be ahead of the reader, so that they rarely wake each other.
+const BUFFERS_AHEAD_MAX: usize = 16;
+
+/// Writes a state. Fails if this build could not load it again, and names the field at fault.
+pub(crate) fn write_state<T>(state: &T, output: &mut dyn Write) -> io::Result<()>
+where
+    T: Serialize + DeserializeOwned,
+{
+    let (mut output, mut whole_types) = (Some(output), Vec::new());
+    while let Some(kind) = pass(state, output.take().unwrap_or(&mut io::sink()), &whole_types)? {
+        whole_types.push(kind);
+    }
+    Ok(())
+}
+
+/// Writes the state once, while another thread reads it. Returns a type that objects to thinning.
+fn pass<T: Serialize + DeserializeOwned>(
+    state: &T,
+    output: &mut dyn Write,
+    whole_types: &[&'static str],
+) -> io::Result<Option<&'static str>> {
+    let (copies, buffers) = mpsc::sync_channel(BUFFERS_AHEAD_MAX);
+    std::thread::scope(|scope| {
+        let reader = std::thread::Builder::new().name("jangada-verify".into());
+        let reader = reader.spawn_scoped(scope, || read::<T>(buffers, whole_types))?;
+        let mut tee = BufWriter::with_capacity(STREAM_BUFFER_BYTES, Tee { output, copies });
+        let written = write(state, &mut tee).and_then(|()| tee.flush());
+        drop(tee);
+        let verdict = reader.join();
+        written?;
+        verdict.unwrap_or_else(|panic| match whole_types.contains(&type_name::<T>()) {
+            true => std::panic::resume_unwind(panic),
+            false => Ok(Some(type_name::<T>())),
+        })
+    })
+}
+
+fn read<T: DeserializeOwned>(
+    buffers: Receiver<Vec<u8>>,
+    whole_types: &[&'static str],
+) -> io::Result<Option<&'static str>> {
+    let mut input = Received { buffers, current: io::Cursor::default() };
+    let mut decoder = Decoder::of_state(buffered(&mut input), Some(whole_types.to_vec()));
+    let Err(error) = decoder.read_to_end::<T>() else { return Ok(None) };
+    match decoder.trail.culprit {
+        Some(Culprit { kind, is_thinned: true }) => Ok(Some(kind)),
+        _ => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!(
+                "`{}` cannot read what it writes: {}; make `Serialize` and `Deserialize` agree \
+                 there, and start again; no command is lost",
+                type_name::<T>(),
+                decoder.trail.explain(&error)
+            ),
+        )),
+    }
+}
+
+/// Where the decoder is within a state, and what it has left out.
+pub(super) struct Trail {
+    /// The names of the enclosing fields and variants, each after a dot.
+    pub(super) path: String,
+    /// The number of bytes read.
+    pub(super) position: u64,
+    /// The number of elements dropped.
+    pub(super) dropped: u64,
+    /// Whether the present value may be thinned.
+    thins: bool,
+    whole_types: Vec<&'static str>,
+    culprit: Option<Culprit>,
+}
+
+/// The innermost value that has failed.
+#[derive(Clone, Copy)]
+struct Culprit {
+    kind: &'static str,
+    /// Whether thinning may be the cause.
+    is_thinned: bool,
+}
+
+/// A value's type, and the trail as it was before the value.
+#[derive(Clone, Copy)]
+pub(super) struct Entered {
+    kind: &'static str,
+    dropped: u64,
+    thins: bool,
+}
+
+impl Trail {
+    /// Without `whole_types`, nothing is thinned.
+    #[inline]
+    pub(super) fn new(whole_types: Option<Vec<&'static str>>) -> Trail {
+        let (thins, whole_types) = (whole_types.is_some(), whole_types.unwrap_or_default());
+        Trail { path: String::new(), position: 0, dropped: 0, thins, whole_types, culprit: None }
+    }
+
+    #[inline]
+    pub(super) fn enter(&mut self, kind: &'static str) -> Entered {
+        let entered = Entered { kind, dropped: self.dropped, thins: self.thins };
+        self.thins = self.thins && !self.whole_types.contains(&kind);
+        entered
+    }
+
+    #[inline]
+    pub(super) fn leave(&mut self, entered: Entered, error: Option<&Error>) {
+        self.thins = entered.thins;
+        // A value that succeeds has handled any error of its parts.
+        self.culprit = error.map(|error| {
+            let is_thinned = entered.dropped < self.dropped && !error.is_missing_field();
+            self.culprit.unwrap_or(Culprit { kind: entered.kind, is_thinned })
+        });
+    }
+
+    /// Whether the collection that began at this position gets its next element.
+    #[inline]
+    pub(super) fn keeps_items_from(&self, start: u64) -> bool {
+        !self.thins || self.position - start < KEPT_BYTES_MAX
+    }
+
+    /// Adds the field and the type at fault to the decoder's error.
+    pub(super) fn explain(&self, Error(error): &Error) -> io::Error {
+        let field = self.path.strip_prefix('.').map(|path| format!(", at `{path}`"));
+        let kind = self.culprit.map(|culprit| format!(", in a `{}`", culprit.kind));
+        let place: String = [kind, field].into_iter().flatten().collect();
+        io::Error::new(error.kind(), format!("{error}{place}"))
+    }
+}
+
+/// Passes bytes to the output, and copies of them to the reader.
+struct Tee<'a> {
+    output: &'a mut dyn Write,
+    copies: SyncSender<Vec<u8>>,
+}
+
+impl Write for Tee<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.output.write(&bytes[..bytes.len().min(STREAM_BUFFER_BYTES)])?;
+        // A reader that has given up says why when it is joined.
+        let _ = self.copies.send(bytes[..count].to_vec());
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.output.flush()
+    }
+}
+
+/// The copies from a [`Tee`], as a stream.
+struct Received {
+    buffers: Receiver<Vec<u8>>,
+    current: io::Cursor<Vec<u8>>,
+}
+
+impl Read for Received {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.current.position() == self.current.get_ref().len() as u64
+            && let Ok(next) = self.buffers.recv()
+        {
+            self.current = io::Cursor::new(next);
+        }
+        self.current.read(buffer)
+    }
+}
