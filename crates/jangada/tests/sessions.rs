@@ -68,7 +68,8 @@ fn sessions_are_saved_with_an_in_memory_state_machine() {
         replica.apply(&[entry], &mut results);
         results.pop().expect("one result").reply
     };
-    let (session, command) = (SessionId(1), &rmp_serde::to_vec_named(&Push(5)).unwrap());
+    let session = SessionId::opened_by(0, LogId { index: Index(1), term: Term(1) }, 0);
+    let command = &rmp_serde::to_vec_named(&Push(5)).unwrap();
     let push = |serial| SessionCommand::Propose { session, serial, answered_up_to: 0, command };
     let mut from = List(Vec::new()).into_replica().unwrap();
     assert_eq!(apply(&mut from, 1, SessionCommand::Open), SessionReply::Opened(session));

@@ -135,7 +135,7 @@ fn a_batch_stores_only_the_sessions_that_it_has_changed() {
     closed.close().wait().expect("the session is open");
     let records = node.handle().read(OnDisk::records).wait().expect("a read");
     let keys: Vec<u64> = records.expect("a sound disk").into_iter().map(|(key, _)| key).collect();
-    assert_eq!(keys, [0, used.id().0, idle.id().0]);
+    assert_eq!(keys, [0, used.id().min(idle.id()).0, used.id().max(idle.id()).0]);
 }
 
 #[test]

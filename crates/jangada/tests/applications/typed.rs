@@ -198,7 +198,8 @@ fn a_snapshot_holds_the_state_and_the_sessions_as_of_its_view() {
     let _ = apply(&mut replica, 2, FILL_7);
     let (view, expected) = (replica.view(), replica.machine().clone());
     let _ = apply(&mut replica, 3, CLEAR);
-    let _ = apply(&mut replica, 4, SessionCommand::Close(SessionId(1)));
+    let session = SessionId::opened_by(0, LogId { index: Index(1), term: Term(1) }, 0);
+    let _ = apply(&mut replica, 4, SessionCommand::Close(session));
     let bytes = written(view);
 
     let other_version = [&[2][..], &bytes[1..]].concat();
@@ -207,12 +208,12 @@ fn a_snapshot_holds_the_state_and_the_sessions_as_of_its_view() {
     for mut invalid in truncated.chain([&other_version[..], &too_long[..]]) {
         assert!(replica.load(&mut invalid).is_err());
         assert_eq!(*replica.machine(), Stock::default(), "the previous state remains");
-        assert!(!replica.sessions().is_open(SessionId(1)), "the previous sessions remain");
+        assert!(!replica.sessions().is_open(session), "the previous sessions remain");
     }
 
     replica.load(&mut &bytes[..]).unwrap();
     assert_eq!((replica.machine(), expected.shelves.len()), (&expected, 1));
-    assert!(replica.sessions().is_open(SessionId(1)));
+    assert!(replica.sessions().is_open(session));
 }
 
 #[test]

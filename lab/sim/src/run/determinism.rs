@@ -83,10 +83,13 @@ pub(crate) fn check<S: Replicated<Command: Debug, Reply: Debug>>(
 /// The log that all copies apply. A command's number is its index.
 fn entries<S: Replicated<Command: Debug>>(generate: &Generate<S>) -> Vec<Entry> {
     let mut choices = Choices::of_seed(0);
+    let log_id = |index| LogId { index: Index(index), term: Term(1) };
+    let time_ms = |index| TIME_MS.0 + index * TIME_MS.1;
     let entry = |index: u64| {
         let (command, version) = encode::<S>(&generate(&mut choices, index));
         let opened = index - index % SESSION_PERIOD + SESSION_PERIOD - 7;
-        let (session, command) = (SessionId(opened), &command[..]);
+        let session = SessionId::opened_by(0, log_id(opened), time_ms(opened));
+        let command = &command[..];
         let envelope = match index.checked_sub(opened) {
             None => SessionCommand::Plain(command),
             Some(0) => SessionCommand::Open,
@@ -97,7 +100,7 @@ fn entries<S: Replicated<Command: Debug>>(generate: &Generate<S>) -> Vec<Entry> 
         };
         let proposal_id = ProposalId { boot_id: 1, sequence: index };
         EntryBuilder::new(envelope.encode(), EntryType::Command, version, 0, proposal_id)
-            .stamp(LogId { index: Index(index), term: Term(1) }, TIME_MS.0 + index * TIME_MS.1)
+            .stamp(log_id(index), time_ms(index))
     };
     (1..=ENTRIES).map(entry).collect()
 }

@@ -31,8 +31,7 @@ use crate::machine::applied_state::mix;
 use crate::typed::machine::Replicated;
 use crate::typed::sessions::SessionTable;
 
-/// The key of the mark. No session has this key, because a session's ID is the index of an entry,
-/// and indexes start at 1.
+/// The key of the mark. No session has this ID.
 pub(super) const MARK_KEY: u64 = 0;
 
 /// The version of the mark's format.

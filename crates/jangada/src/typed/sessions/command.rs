@@ -2,10 +2,32 @@
 
 use bytes::{BufMut, BytesMut};
 use jangada_entry::EntryBuilder;
+use jangada_raft::LogId;
 
-/// The ID of a session: the index of the entry that opened it, so that no two sessions share one.
+use crate::typed::digest::digest;
+
+/// The ID of a session. It is below 2^53, so it is exact as a number of JSON or SQL.
+///
+/// A group that did not open or inherit the session refuses the ID as expired.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SessionId(pub u64);
+
+impl SessionId {
+    /// The ID of the session that an entry of this group opens. `time_ms` is its cluster time.
+    ///
+    /// The index alone would not do. The halves of a split, and a forced cluster, use the same
+    /// indexes again, and a client would receive the stored reply of another's command. With this
+    /// hash, a foreign ID matches a given session with a chance of one in 2^53.
+    #[must_use]
+    pub fn opened_by(group: u64, LogId { index, term }: LogId, time_ms: u64) -> SessionId {
+        SessionId(digest(&(group, index.0, term.0, time_ms))).next()
+    }
+
+    /// The following ID, which is never 0.
+    pub(super) fn next(self) -> SessionId {
+        SessionId(self.0 % ((1 << f64::MANTISSA_DIGITS) - 1) + 1)
+    }
+}
 
 impl std::fmt::Display for SessionId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -89,7 +89,8 @@ struct Script {
     attempts: u64,
 }
 
-const SESSION: SessionId = SessionId(1);
+/// What the first entry opens. Members of all builds must compute the same ID.
+const SESSION: SessionId = SessionId(8_877_273_595_481_675);
 
 impl Script {
     fn new() -> Script {

@@ -32,7 +32,7 @@ impl<S: Replicated> Handle<S> {
     /// the same number, on any member. The cluster cannot tell whether a call is such a repetition,
     /// so the errors are always `in_doubt`.
     ///
-    /// IDs are easy to guess. If clients do not trust each other, check who owns the session.
+    /// IDs can be guessed. If clients do not trust each other, check who owns the session.
     pub fn propose_in_session(
         &self,
         session: SessionId,

@@ -2,8 +2,8 @@
 //!
 //! The table stores the reply to each command, in case the client repeats the command. With each
 //! command, the client also says up to which serial number it has the replies (`answered_up_to`),
-//! so that the table can drop those. For example, Alice opens a session with entry 7, which gives
-//! the session the ID 7. Her first attempt at command 2 is lost:
+//! so that the table can drop those. For example, Alice opens a session with entry 7. Her first
+//! attempt at command 2 is lost:
 //!
 //! ```text
 //! entry  serial  answered_up_to  result                             stored replies
@@ -18,7 +18,7 @@
 //! A client may vanish without closing its session, so idle sessions expire. All members must end a
 //! session at the same entry, so the table uses the cluster time in the entries, and no clock.
 //! Suppose that the timeout is an hour, and that entry 13 has the time 10:00. The first command
-//! with a time of 11:00 or later ends session 7, even if Bob has proposed that command. Alice's
+//! with a time of 11:00 or later ends her session, even if Bob has proposed that command. Alice's
 //! command 4 is then refused as `Unknown`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -209,7 +209,8 @@ impl SessionTable {
                 ApplyResult { digest: mix(result.digest, mix(session.0, serial)), ..result }
             }
             Some(SessionCommand::Open) => {
-                let reply = SessionReply::Opened(self.open(now));
+                let session = SessionId::opened_by(header.group, header.log_id, header.time_ms);
+                let reply = SessionReply::Opened(self.open(session, now));
                 ApplyResult { reply, digest: self.limits.fingerprint() }
             }
             Some(SessionCommand::KeepAlive(session)) => match self.touch(session, now) {
@@ -268,10 +269,12 @@ impl SessionTable {
         self.evict_to_fit();
     }
 
-    /// Opens a session whose ID is the index of the current entry. Evicts other sessions if the
-    /// table is then too large.
-    fn open(&mut self, now: LastUse) -> SessionId {
-        let session = SessionId(now.index.0);
+    /// Opens a session with this ID, or with the next free one. Evicts other sessions if the table
+    /// is then too large.
+    fn open(&mut self, mut session: SessionId, now: LastUse) -> SessionId {
+        while self.is_open(session) {
+            session = session.next();
+        }
         self.insert(session, Row::new(now));
         self.changed.insert(session);
         self.evict_to_fit();

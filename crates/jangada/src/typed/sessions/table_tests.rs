@@ -63,7 +63,7 @@ impl Counter {
     }
 
     /// Takes the changed sessions, each with whether it is still open.
-    fn changed(&mut self) -> Vec<(SessionId, bool)> {
+    fn changed(&mut self) -> BTreeMap<SessionId, bool> {
         let changed = self.table.take_changed().into_iter();
         changed.map(|(key, row)| (SessionId(key), row.is_some())).collect()
     }
@@ -188,15 +188,16 @@ fn only_the_sessions_that_were_used_or_ended_count_as_changed() {
     let mut counter = Counter::new();
     let first = counter.open();
     let second = counter.open();
-    assert_eq!(counter.changed(), [(first, true), (second, true)]);
+    assert_eq!(counter.changed(), [(first, true), (second, true)].into());
     assert_eq!(counter.apply(SessionCommand::Plain(b"add")), Applied(1));
-    assert_eq!(counter.changed(), []);
+    assert_eq!(counter.changed(), [].into());
     assert_eq!(counter.add(second, 1, 0), Applied(2));
-    assert_eq!(counter.changed(), [(second, true)]);
+    assert_eq!(counter.changed(), [(second, true)].into());
     // However many sessions come and go, only those that were stored need deleting.
     let opened: Vec<_> = (0..100).map(|_| (counter.open(), true)).collect();
     assert_eq!(counter.table.changed.len(), 2 + LIMITS.sessions_max);
-    assert_eq!(counter.changed(), [&[(first, false), (second, false)], &opened[97..]].concat());
+    let expected = [&[(first, false), (second, false)], &opened[97..]].concat();
+    assert_eq!(counter.changed(), BTreeMap::from_iter(expected));
 }
 
 /// Invariants 2 and 3: one table stays in memory, and the other is stored and loaded at random.
@@ -213,7 +214,8 @@ fn a_table_that_is_loaded_from_its_changed_rows_gives_the_same_results() {
         let serial = random.u64(1..4);
         let command = match random.u8(0..20) {
             0..=1 => {
-                opened.push(SessionId(steady.index + 1));
+                let log_id = LogId { index: Index(steady.index + 1), term: Term(1) };
+                opened.push(SessionId::opened_by(0, log_id, steady.now_ms));
                 SessionCommand::Open
             }
             2 => SessionCommand::Close(session),
