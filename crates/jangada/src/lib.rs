@@ -160,6 +160,20 @@ debug_by_name! {
     replica::Replica<S: Replicated>,
 }
 
+/// Implements `Serialize` for errors whose causes, such as an `io::Error`, cannot be rebuilt.
+macro_rules! serialize_as_text {
+    ($($name:ident),*) => { $(
+        /// Writes the error's text.
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_str(self)
+            }
+        }
+    )* };
+}
+
+serialize_as_text!(BackupError, ConfigError, NodeError, NodeExit, RestoreError, StartError);
+
 /// The crates that a member consists of.
 pub use {jangada_entry as entry, jangada_net as net, jangada_raft as raft, jangada_wal as wal};
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 /// A term: a logical clock that rises with each election (§5.1). Terms start at 0, before any
 /// election; the first leader has term 1 or above.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Term(pub u64);
 
 /// How far a message's term may lie above the receiver's own. Terms rise at most once per election
@@ -28,10 +29,12 @@ pub const FIRST_TERM_MAX: Term = Term(1 << 62);
 
 /// An entry's position in the log. The first entry has index 1; 0 is the position before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Index(pub u64);
 
 /// A member's ID, which it keeps for life.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeId(pub u64);
 
 impl Index {
@@ -72,6 +75,7 @@ impl std::fmt::Display for NodeId {
 ///
 /// Not ordered on purpose: "more up to date" (§5.4.1) compares the term first.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LogId {
     /// The entry's index.
     pub index: Index,
@@ -466,6 +470,7 @@ pub enum TransferAborted {
 
 /// The three roles of figure 4, and the pre-candidate (thesis §9.6).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum RoleKind {
     /// Responds to leaders and candidates.
     Follower,

@@ -25,6 +25,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use jangada_raft::LogId;
+use serde::{Deserialize, Serialize};
 
 use crate::handle::admin::ResponseFuture;
 use crate::handle::{Handle, ReadError};
@@ -41,7 +42,7 @@ const VERSION: u16 = 1;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// What a backup holds.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BackupSummary {
     /// The last included entry.
@@ -76,6 +77,14 @@ pub enum BackupError {
     /// The backup cannot be written.
     #[error("cannot write the backup: {0}")]
     Io(#[source] io::Error),
+}
+
+impl BackupError {
+    /// Whether it is safe to repeat the call, and that may succeed, later or on another member.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::Read(_) | Self::Busy | Self::Snapshot(SnapshotError::Unavailable))
+    }
 }
 
 type Backup = ResponseFuture<Result<BackupSummary, BackupError>>;

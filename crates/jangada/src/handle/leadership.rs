@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::task::{Poll, ready};
 
 use jangada_raft::{NodeId, RoleKind, Term};
+use serde::{Deserialize, Serialize};
 
 use crate::handle::Handle;
 use crate::handle::naming::Naming;
@@ -12,7 +13,7 @@ use crate::machine::StateMachine;
 use crate::member::Status;
 
 /// Who leads, as far as one member knows.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Leadership {
     /// The member's current term.

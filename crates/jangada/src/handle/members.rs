@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use jangada_net::ConfigurationTag;
 use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
+use serde::{Deserialize, Serialize};
 
 use crate::handle::admin::ResponseFuture;
 use crate::handle::{Handle, ReadError};
@@ -34,7 +35,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One member of a cluster.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ClusterMember {
     /// The member's ID. In a hosted group: the ID of its host.
@@ -47,7 +48,7 @@ pub struct ClusterMember {
 }
 
 /// Whether a member votes.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MemberRole {
     /// It votes, counts for the quorum, and may lead.
@@ -60,7 +61,7 @@ pub enum MemberRole {
 
 /// Why a member was not added, removed or updated. Nothing was changed, unless the variant says
 /// otherwise.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MemberError {
     /// The member was removed, and IDs are never reused.
@@ -121,6 +122,20 @@ pub enum MemberError {
     /// The handle belongs to a hosted group, whose members follow from its hosts.
     #[error("this is a hosted group; change its hosts with `Groups::set_hosts`")]
     HostedGroup,
+}
+
+impl MemberError {
+    /// Whether it is safe to repeat the call, and that may succeed, later or on another member.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        self.is_in_doubt() || *self == Self::NoQuorum
+    }
+
+    /// Whether the call may have taken effect, or may yet do so.
+    #[must_use]
+    pub fn is_in_doubt(&self) -> bool {
+        matches!(self, Self::NoLeader | Self::Unavailable | Self::Stopped)
+    }
 }
 
 /// What a call wants to be true of one member.

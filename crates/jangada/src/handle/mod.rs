@@ -29,6 +29,7 @@ use bytes::{Bytes, BytesMut};
 use jangada_entry::{ENTRY_BYTES_MAX, EntryBuilder, EntryType, HEADER_BYTES, ProposalId};
 use jangada_net::LeaderCallRejection;
 use jangada_raft::{Configuration, Index, NodeId, Term};
+use serde::{Deserialize, Serialize};
 
 use crate::handle::admin::PendingRequest;
 use crate::handle::leader_calls::LeaderCallQueue;
@@ -48,7 +49,7 @@ use crate::member::{
 const PROPOSALS_MAX: usize = 1 << 20;
 
 /// Why a read was not served.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ReadError {
     /// No leader confirmed its leadership, or this member did not catch up, in time.
@@ -69,6 +70,15 @@ pub enum ReadError {
     /// The member is stopping.
     #[error("the member is stopping")]
     Stopped,
+}
+
+impl ReadError {
+    /// Whether it is safe to repeat the call, and that may succeed, later or on another member.
+    /// That holds for all present errors, because a read changes nothing.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        true
+    }
 }
 
 /// A handle to a running member. Cheap to clone, usable from any thread and any async runtime.

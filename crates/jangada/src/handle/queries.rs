@@ -13,6 +13,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use jangada_raft::Index;
+use serde::{Deserialize, Serialize};
 
 use crate::handle::admin::{Responder, ResponseFuture};
 use crate::handle::spans::RequestSpan;
@@ -25,7 +26,7 @@ use crate::member::Status;
 const QUERIES_MAX: usize = 1 << 16;
 
 /// How new the state that a query sees must be. It never sees uncommitted commands.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ReadLevel {
     /// The state includes every write that any member acknowledged before the read began (thesis
@@ -47,7 +48,7 @@ pub enum ReadLevel {
 }
 
 /// Describes the state that a query sees.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ReadContext {
     /// The last entry that the state includes. A [live](crate::ReaderKind::Live) reader may see

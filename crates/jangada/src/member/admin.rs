@@ -6,6 +6,7 @@
 
 use jangada_net::{AdminError, AdminRequest, AdminResponse, PeerMessage};
 use jangada_raft::{Configuration, Index, NodeId};
+use serde::{Deserialize, Serialize};
 
 use super::requests::{LeaderRequests, Sent};
 use super::{Effect, Member, RequestId};
@@ -16,7 +17,7 @@ use crate::machine::StateMachine;
 pub(super) const ADMIN_REQUESTS_MAX: usize = 64;
 
 /// Why a membership change failed. Nothing was changed, unless the variant says otherwise.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ChangeError {
     /// No leader was found in time.
@@ -67,8 +68,29 @@ pub enum ChangeError {
     HostedGroup,
 }
 
+impl ChangeError {
+    /// Whether it is safe to repeat the call, and that may succeed, later or on another member.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(
+            self,
+            Self::NoLeader
+                | Self::InProgress
+                | Self::TransferInProgress
+                | Self::Recovering
+                | Self::Busy
+        )
+    }
+
+    /// Whether the call may have taken effect, or may yet do so.
+    #[must_use]
+    pub fn is_in_doubt(&self) -> bool {
+        matches!(self, Self::InDoubt | Self::Stopped)
+    }
+}
+
 /// Why leadership was not transferred.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum TransferError {
     /// No leader was found in time.
@@ -98,6 +120,20 @@ pub enum TransferError {
     /// The member is stopping.
     #[error("the member is stopping")]
     Stopped,
+}
+
+impl TransferError {
+    /// Whether it is safe to repeat the call, and that may succeed, later or on another member.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        !matches!(self, Self::BadTransferee | Self::Replaced)
+    }
+
+    /// Whether the call may have taken effect, or may yet do so.
+    #[must_use]
+    pub fn is_in_doubt(&self) -> bool {
+        matches!(self, Self::InDoubt | Self::Stopped)
+    }
 }
 
 impl From<AdminError> for ChangeError {

@@ -8,6 +8,7 @@ use jangada_entry::{Entry, EntryBuilder};
 use jangada_net::handshake::{Boot, RefusalCode};
 use jangada_net::{ConfigurationTag, LeaderCallRejection, PeerMessage, Proposal};
 use jangada_raft::{Configuration, Index, LogId, MemberChange, NodeId, SoftState, Term};
+use serde::{Deserialize, Serialize};
 
 use super::group::GroupEvent;
 use super::stages::Observer;
@@ -351,7 +352,7 @@ pub struct Peers {
 }
 
 /// Why a member stops by itself.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum StopReason {
     /// It was removed from the cluster.
@@ -422,7 +423,7 @@ pub enum StopReason {
 }
 
 /// Why a proposal failed. The command was not applied, unless the variant says otherwise.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ProposeError {
     /// No leader was found in time.
@@ -470,4 +471,18 @@ pub enum ProposeError {
     /// The member is stopping. The command may or may not be applied.
     #[error("the member is stopping; the command may or may not be applied")]
     Stopped,
+}
+
+impl ProposeError {
+    /// Whether it is safe to repeat the call, and that may succeed, later or on another member.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::NoLeader | Self::Busy | Self::NoSpace | Self::Quarantined)
+    }
+
+    /// Whether the call may have taken effect, or may yet do so.
+    #[must_use]
+    pub fn is_in_doubt(&self) -> bool {
+        matches!(self, Self::InDoubt | Self::Stopped)
+    }
 }

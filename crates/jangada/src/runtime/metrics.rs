@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use jangada_net::PeerStats;
 use jangada_raft::{Index, NodeId, RoleKind, Term};
+use serde::{Deserialize, Serialize};
 
 use crate::host::SharedHost;
 use crate::member::Status;
@@ -76,7 +77,7 @@ impl NodeMetrics {
 }
 
 /// The batches written and synced since the start.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LogWrites {
     /// Their number.
     pub count: u64,
@@ -107,7 +108,7 @@ impl LogWrites {
 ///
 /// On a host with groups, roles, terms, indexes and snapshots are those of the root group. The log,
 /// the peers and the workers serve all groups.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Metrics {
     /// The member's role.

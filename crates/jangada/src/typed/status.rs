@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use jangada_raft::{Index, NodeId, RoleKind, Term};
+use serde::{Deserialize, Serialize};
 
 use crate::handle::naming::Naming;
 use crate::handle::queries::ReadContext;
@@ -10,7 +11,7 @@ use crate::member;
 
 /// The state of one member, after its last step. The handle of the lower layer
 /// ([`Handle::raw`](crate::Handle::raw)) has a more detailed status.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Status {
     /// The member's current term.

@@ -243,3 +243,20 @@ fn a_committed_command_that_cannot_be_decoded_stops_the_member_with_advice() {
     let mut replica = Stock::default().into_replica().unwrap();
     let _ = apply(&mut replica, 1, SessionCommand::Plain(b"\xa7Unknown"));
 }
+
+#[test]
+fn ids_statuses_and_errors_reach_another_process_with_their_meaning() {
+    use jangada::{GroupError, GroupId, NodeId, SessionError};
+
+    let cluster = LocalCluster::start(1, |_| Stock::default()).unwrap();
+    let handle = &cluster.handles()[0];
+    let split = GroupError::InDoubt { group: GroupId(1), new_group: Some(GroupId(2)) };
+    let errors = (ProposeError::InDoubt, SessionError::Unavailable(ProposeError::InDoubt), split);
+    let sent = (errors, NodeId(7), handle.open_session().wait(), handle.status(), handle.members());
+    let received = serde_json::from_str(&serde_json::to_string(&sent).unwrap()).unwrap();
+    assert_eq!(sent, received);
+
+    let (plain, in_session, split) = sent.0;
+    assert!(plain.is_in_doubt() && in_session.is_in_doubt() && split.is_in_doubt());
+    assert!(!plain.is_retryable() && in_session.is_retryable() && !split.is_retryable());
+}

@@ -136,6 +136,7 @@ pub enum SendError {
 
 /// The metrics of one peer since the start of the transport.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct PeerStats {
     /// The peer.
     pub peer: NodeId,

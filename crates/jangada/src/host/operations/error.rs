@@ -1,11 +1,12 @@
 //! Why an operation on a group has failed.
 
 use jangada_raft::NodeId;
+use serde::{Deserialize, Serialize};
 
 use crate::member::{GroupId, ProposeError};
 
 /// Why an operation on a group has failed. Nothing was changed, unless the variant says otherwise.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum GroupError {
     /// This host has no member of the group. The group may be on other hosts, or may not exist.
@@ -157,8 +158,36 @@ pub enum GroupError {
     Stopped,
 }
 
+impl GroupError {
+    /// Whether it is safe to repeat the call, and that may succeed, later or on another member.
+    /// `set_hosts`, `transfer_leadership` and `delete` may also be repeated if they are in doubt.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Host { problem, .. } | Self::Withdrawn { problem, .. } => {
+                matches!(problem, HostProblem::Down | HostProblem::Full | HostProblem::Stuck)
+            }
+            Self::NotHere(_)
+            | Self::Opening(_)
+            | Self::Failed { .. }
+            | Self::NoQuorum(_)
+            | Self::NoLeader(_)
+            | Self::ChangingHosts(_)
+            | Self::NotTransferred { .. }
+            | Self::Busy => true,
+            _ => false,
+        }
+    }
+
+    /// Whether the call may have taken effect, or may yet do so.
+    #[must_use]
+    pub fn is_in_doubt(&self) -> bool {
+        matches!(self, Self::InDoubt { .. } | Self::Stopped)
+    }
+}
+
 /// Why a host cannot take a new member.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum HostProblem {
     /// The root group has no member with the host's ID.

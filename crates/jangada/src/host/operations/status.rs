@@ -1,11 +1,12 @@
 //! The status of groups and hosts, as a host reports it to applications.
 
 use jangada_raft::{Index, NodeId};
+use serde::{Deserialize, Serialize};
 
 use crate::member::GroupId;
 
 /// A group, as far as its member on this host knows it.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GroupStatus {
     /// The group.
@@ -24,7 +25,7 @@ pub struct GroupStatus {
 }
 
 /// Whether the member of a group on this host serves.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum GroupState {
     /// The member's state machine and log are being opened.
@@ -36,7 +37,7 @@ pub enum GroupState {
 }
 
 /// A host of the cluster, as far as this host knows it. Hosts report their figures once a second.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HostStatus {
     /// The host's member ID in the root group.

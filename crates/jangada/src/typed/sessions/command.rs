@@ -3,13 +3,14 @@
 use bytes::{BufMut, BytesMut};
 use jangada_entry::EntryBuilder;
 use jangada_raft::LogId;
+use serde::{Deserialize, Serialize};
 
 use crate::typed::digest::digest;
 
 /// The ID of a session. It is below 2^53, so it is exact as a number of JSON or SQL.
 ///
 /// A group that did not open or inherit the session refuses the ID as expired.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 
 impl SessionId {

@@ -1,5 +1,7 @@
 //! The errors of a session's client, and of the stored table.
 
+use serde::{Deserialize, Serialize};
+
 use super::limits::{REPLY_BYTES, SESSION_BYTES};
 use super::table::SessionRefusal;
 use crate::member::ProposeError;
@@ -9,7 +11,7 @@ use crate::member::ProposeError;
 /// After any error except [`SessionError::ReplyLost`], a [`Session`](crate::Session) sends no
 /// further commands, because a command must not be applied without those before it. Open another
 /// session to continue.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum SessionError {
     /// The session was idle for too long, was evicted, or was closed.
@@ -104,6 +106,28 @@ fn outcome(in_doubt: bool) -> &'static str {
 }
 
 impl SessionError {
+    /// Whether it is safe to repeat the call, and that may succeed, later or on another member.
+    /// The repeated call must have the same session and serial number.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, Self::Unavailable(_))
+    }
+
+    /// Whether the call may have taken effect, or may yet do so.
+    #[must_use]
+    pub fn is_in_doubt(&self) -> bool {
+        match *self {
+            Self::Expired { in_doubt }
+            | Self::Aborted { in_doubt, .. }
+            | Self::Stopped { in_doubt }
+            | Self::NoSpace { in_doubt }
+            | Self::Quarantined { in_doubt } => in_doubt,
+            // An earlier attempt with the same serial number has been applied, or may have been.
+            Self::Unavailable(_) | Self::ReplyLost | Self::StaleSerial => true,
+            _ => false,
+        }
+    }
+
     /// The error for a failed attempt. The error is [`SessionError::Unavailable`] if another
     /// attempt may succeed.
     pub(super) fn of_attempt(error: ProposeError, in_doubt: bool) -> SessionError {
