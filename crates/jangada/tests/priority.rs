@@ -12,12 +12,12 @@ use crate::cluster::{Cluster, options};
 const TIMEOUT_US: u64 = 1_000_000;
 
 /// A cluster whose leader has the first priority. Returns it with its members in that order.
-fn with_priorities(priorities: [u32; 3]) -> (Cluster<Whole>, [u64; 3]) {
-    let mut cluster = Cluster::with(3, Options { priority: priorities[0], ..options() });
+fn with_priorities<const N: usize>(priorities: [u32; N]) -> (Cluster<Whole>, [u64; N]) {
+    let mut cluster = Cluster::with(N as u64, Options { priority: priorities[0], ..options() });
     cluster.propose(1);
     cluster.settle();
     let leader = cluster.leader().expect("it has settled");
-    let members = [leader, leader % 3 + 1, (leader + 1) % 3 + 1];
+    let members = std::array::from_fn(|place| (leader - 1 + place as u64) % N as u64 + 1);
     for (id, priority) in members.into_iter().zip(priorities).skip(1) {
         cluster.kill(id);
         start(&mut cluster, id, priority);
@@ -143,4 +143,90 @@ fn leadership_that_an_operator_has_moved_stays_for_thirty_election_timeouts() {
     cluster.pass(29 * TIMEOUT_US);
     assert_eq!((cluster.leader(), term(&cluster, lowest)), (Some(lowest), before));
     timeouts_until_led_by(&mut cluster, highest);
+}
+
+/// Asks the leader to hand over, as before a stop, and returns its successor. That must take less
+/// than a transfer that times out.
+fn hand_over(cluster: &mut Cluster<Whole>) -> u64 {
+    let (former, began_us) = (cluster.leader().expect("one leads"), cluster.now_us());
+    cluster.push(former, Event::LeaveLeadership);
+    cluster.until("another leads", |cluster| cluster.leader().is_some_and(|id| id != former));
+    assert!(cluster.now_us() - began_us < TIMEOUT_US / 2);
+    cluster.leader().expect("one leads")
+}
+
+/// Restarts the leader again and again, so that each successor has itself just restarted.
+fn check_rolling_restart<const N: usize>() {
+    for (place, commands) in (1..N).flat_map(|place| [(place, 0), (place, 5)]) {
+        let priorities = std::array::from_fn(|at| if at == place { 0 } else { 10 });
+        let (mut cluster, members) = with_priorities::<N>(priorities);
+        for _ in 0..N {
+            cluster.pass(TIMEOUT_US);
+            cluster.propose(commands);
+            let former = cluster.leader().expect("one leads");
+            assert_ne!(hand_over(&mut cluster), members[place], "the tiebreaker takes over");
+            cluster.kill(former);
+            start(&mut cluster, former, 10);
+        }
+    }
+}
+
+#[test]
+fn a_rolling_restart_never_gives_leadership_to_the_tiebreaker() {
+    check_rolling_restart::<3>();
+    check_rolling_restart::<5>();
+}
+
+#[test]
+fn a_handover_does_not_wait_for_a_preferred_voter_that_has_become_unfit() {
+    let faults: [fn(&mut Cluster<Whole>, u64); 4] = [
+        |cluster, id| cluster.push(id, Event::LogFull),
+        |cluster, id| cluster.push(id, Event::LeaveLeadership),
+        |cluster, id| cluster.kill(id),
+        |cluster, id| {
+            cluster.kill(id);
+            cluster.propose(60);
+            cluster.pass(3 * TIMEOUT_US);
+            cluster.no_snapshots = (1..=5).map(|from| (from, id)).collect();
+            start(cluster, id, 10);
+        },
+    ];
+    for fault in faults {
+        let (mut cluster, [_, unfit, _, next, _]) = with_priorities([10, 10, 0, 5, 0]);
+        cluster.pass(TIMEOUT_US);
+        fault(&mut cluster, unfit);
+        cluster.pass(TIMEOUT_US / 4);
+        assert_eq!(hand_over(&mut cluster), next);
+    }
+}
+
+#[test]
+fn a_handover_turns_to_the_next_voter_if_its_target_stops() {
+    let (mut cluster, [first, target, _, next, _]) = with_priorities([10, 10, 0, 5, 0]);
+    cluster.pass(TIMEOUT_US);
+    cluster.push(first, Event::LeaveLeadership);
+    cluster.kill(target);
+    assert_eq!(timeouts_until_led_by(&mut cluster, next), 0);
+}
+
+#[test]
+fn the_tenure_ends_when_the_former_leader_stops() {
+    let (mut cluster, [first, preferred, tiebreaker]) = with_priorities([10, 10, 0]);
+    let to = Some(NodeId(tiebreaker));
+    cluster.push(first, Event::TransferLeadership { request_id: RequestId(1), to });
+    timeouts_until_led_by(&mut cluster, tiebreaker);
+    cluster.kill(first);
+    assert!(timeouts_until_led_by(&mut cluster, preferred) < 10);
+}
+
+#[test]
+fn a_tiebreaker_that_alone_has_the_newest_entries_leads_for_a_while() {
+    let (mut cluster, [first, second, tiebreaker]) = with_priorities([10, 10, 0]);
+    cluster.kill(second);
+    cluster.propose(10);
+    cluster.pass(TIMEOUT_US);
+    cluster.kill(first);
+    start(&mut cluster, second, 10);
+    timeouts_until_led_by(&mut cluster, tiebreaker);
+    assert!(timeouts_until_led_by(&mut cluster, second) < 10);
 }

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::task::{Poll, Waker};
 
 use jangada_entry::{Entry, ProposalId};
-use jangada_raft::{Index, Input, RoleKind};
+use jangada_raft::{Index, RoleKind};
 
 use super::applier::{Applier, Change};
 use super::batches::batch_len;
@@ -193,7 +193,7 @@ impl<M: StateMachine> Member<M> {
         let is_due = write_stall.since_us + patience_us <= now_us;
         if is_due && !write_stall.has_transferred && self.raft.role() == RoleKind::Leader {
             write_stall.has_transferred = true;
-            self.input(Input::TransferLeadership { to: None });
+            self.hand_over(None);
         }
     }
 

@@ -65,6 +65,11 @@ impl Connections {
         self.connected.contains_key(&peer)
     }
 
+    /// Whether the peer is connected, and has sent anything since this time.
+    pub(super) fn has_heard(&self, peer: NodeId, since_us: u64) -> bool {
+        self.open.get(&peer).is_some_and(|open| open.answers && since_us <= open.heard_us)
+    }
+
     pub(super) fn up(&mut self, peer: NodeId, now_us: u64) {
         let opened = Connection { since_us: now_us, heard_us: now_us, answers: !self.leads };
         self.open.insert(peer, opened);
@@ -140,12 +145,13 @@ impl<M: StateMachine> Member<M> {
         self.input(Input::PeerUp(peer));
         if self.leader() == Some(peer) {
             self.reads.ask_again();
+            self.claims.repeat();
         }
     }
 
     pub(super) fn peer_down(&mut self, peer: NodeId) {
         self.connections.down(peer);
-        self.claims.peer_down(peer);
+        self.claimant_down(peer);
         self.mark_in_doubt_if_leader(peer);
         self.input(Input::PeerDown(peer));
     }

@@ -205,7 +205,7 @@ impl<M: StateMachine> Member<M> {
             && gives_up
         {
             self.disk.reaction = StallReaction::Transferred;
-            self.input(Input::TransferLeadership { to: None });
+            self.hand_over(None);
         } else if self.disk.stalled_us >= 2 * patience_us
             && self.disk.reaction < StallReaction::SteppedDown
             && gives_up
@@ -220,7 +220,7 @@ impl<M: StateMachine> Member<M> {
         }
         let is_due = |since_us: &mut u64| *since_us + timeout_us <= now_us;
         if self.disk.full_leader_us.take_if(is_due).is_some() && leads {
-            self.input(Input::TransferLeadership { to: None });
+            self.hand_over(None);
         }
     }
 }

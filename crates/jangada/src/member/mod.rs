@@ -426,6 +426,7 @@ impl<M: StateMachine> Member<M> {
         }
         if timer == Timer::Heartbeat {
             self.note_quorum_contact();
+            self.claims.heartbeat(self.raft.commit_index());
         }
         self.input(Input::Timer(timer));
     }

@@ -3,7 +3,7 @@
 //! Elections ignore priorities, so that they succeed as fast without the preferred member as with
 //! it. Afterwards, a follower that has a priority and is fit to lead sends *claims* to its leader.
 //! If the leader's own priority is at least as high, it declines, and the follower sends nothing
-//! more in this term. Otherwise the leader watches the claims for a while, and then starts an
+//! more while it stays fit. Otherwise the leader watches the claims for a while, and then starts an
 //! ordinary transfer (thesis §3.10). Members with priority 0 never claim.
 //!
 //! ```text
@@ -20,6 +20,9 @@
 //! leads later, it ignores that member's claims for a time that doubles with each loss. A failed
 //! transfer counts as a loss too.
 //!
+//! A leader also remembers the declined claims, and *hands over* to the best claimant when it must
+//! give up its role. So a follower that is no longer fit withdraws, with a claim of priority 0.
+//!
 //! This module has no timer. A follower acts when its leader's messages arrive, and a leader when a
 //! claim arrives. A transfer therefore goes only to a member that has just reported itself fit.
 //!
@@ -28,7 +31,7 @@
 use std::collections::BTreeMap;
 
 use jangada_net::PeerMessage;
-use jangada_raft::{Index, Input, NodeId, Term};
+use jangada_raft::{Index, Input, NodeId, Term, TransferAborted};
 
 use super::Member;
 use crate::machine::StateMachine;
@@ -48,6 +51,10 @@ const PROBATION_TIMEOUTS: u64 = 5;
 /// For how many election timeouts a member keeps leadership that was transferred to it. An operator
 /// who has moved leadership away from a member then has the time to stop that member.
 const TENURE_TIMEOUTS: u64 = 30;
+
+/// A successor must have responded within this many heartbeat intervals, and hold what was
+/// committed before them. Under load, even a healthy follower often lacks the newest commit.
+const SUCCESSOR_HEARTBEATS: usize = 2;
 
 /// The first back-off, in election timeouts: as long as the tenure of the member's successor.
 const BACKOFF_TIMEOUTS_MIN: u64 = TENURE_TIMEOUTS;
@@ -81,27 +88,38 @@ struct Backoff {
 pub(super) struct Claims {
     /// When this follower's next claim is due. `None` if it makes none in this term.
     next_us: Option<u64>,
+    /// The priority in this follower's last claim.
+    claimed: u32,
+    /// Whether the leader has declined that claim, and so knows it.
+    is_declined: bool,
+    /// On a leader: the priorities of the followers that were fit when they last claimed.
+    priorities: BTreeMap<NodeId, u32>,
+    /// On a leader: its commit index at its last heartbeats, oldest first.
+    commits: [Index; SUCCESSOR_HEARTBEATS],
+    /// The target that this leader has chosen for its last handover.
+    successor: Option<NodeId>,
     /// Whether this member is about to stop.
     is_leaving: bool,
     /// On a leader: the claims of this term.
     received: BTreeMap<NodeId, Claim>,
     /// The claimant to which this member is transferring leadership.
     target: Option<NodeId>,
-    /// Until when this member keeps leadership that was transferred to it.
-    tenure_until_us: u64,
+    /// The member that has transferred leadership to this one, and until when this one keeps it.
+    tenure: Option<(NodeId, u64)>,
     /// The members that have lost leadership or failed to take it.
     backoffs: BTreeMap<NodeId, Backoff>,
 }
 
 impl Claims {
-    /// Ends this member's claims for good, because it is about to stop.
-    pub(super) fn leave(&mut self) {
-        self.is_leaving = true;
+    /// On a leader: records the commit index at a heartbeat.
+    pub(super) fn heartbeat(&mut self, commit: Index) {
+        self.commits.rotate_left(1);
+        self.commits[SUCCESSOR_HEARTBEATS - 1] = commit;
     }
 
-    /// Forgets a peer's claims, since its connection broke.
-    pub(super) fn peer_down(&mut self, peer: NodeId) {
-        self.received.remove(&peer);
+    /// Repeats a declined claim, which the leader forgets when a connection breaks.
+    pub(super) fn repeat(&mut self) {
+        self.is_declined = false;
     }
 
     /// Whether this follower's next claim is due.
@@ -124,21 +142,72 @@ impl Claims {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// On a follower: sends the claim that is due, if this member is fit to lead.
+    /// On a follower: claims or withdraws, unless the leader knows already.
     pub(super) fn claim_leadership(&mut self, leader: NodeId) {
+        let priority = if self.is_fit_to_lead() { self.options.priority } else { 0 };
+        if self.claims.is_declined && self.claims.claimed == priority {
+            return;
+        }
         let interval_us = self.options.election_timeout_us / CLAIMS_PER_TIMEOUT;
         self.claims.next_us = Some(self.now.monotonic_us + interval_us);
-        if self.is_fit_to_lead() {
-            let (term, priority) = (self.raft.term(), self.options.priority);
-            let applied = self.applier.applied();
-            self.send(leader, PeerMessage::LeadershipClaim { term, priority, applied });
+        (self.claims.claimed, self.claims.is_declined) = (priority, false);
+        let (term, applied) = (self.raft.term(), self.applier.applied());
+        self.send(leader, PeerMessage::LeadershipClaim { term, priority, applied });
+    }
+
+    /// Ends this member's claims for good, because it is about to stop.
+    pub(super) fn withdraw_claims(&mut self) {
+        self.claims.is_leaving = true;
+        if let Some(leader) = self.leader().filter(|_| self.options.priority > 0 && !self.leads()) {
+            self.claim_leadership(leader);
+        }
+    }
+
+    /// On a leader: transfers leadership to `to`, or else to the fit voter with the highest
+    /// priority. If there is none, the consensus module chooses by the logs.
+    pub(super) fn hand_over(&mut self, to: Option<NodeId>) {
+        let is_free = to.is_none() && self.raft.transfer_target().is_none();
+        let preferred = self.best_successor().filter(|(priority, _)| is_free && *priority > 0);
+        self.claims.successor = preferred.map(|(_, voter)| voter);
+        self.input(Input::TransferLeadership { to: to.or(self.claims.successor) });
+    }
+
+    /// Of the voters that respond and keep up: the highest priority, and who has it.
+    fn best_successor(&self) -> Option<(u32, NodeId)> {
+        let silence_us = SUCCESSOR_HEARTBEATS as u64 * self.options.heartbeat_interval_us;
+        let since_us = self.now.monotonic_us.saturating_sub(silence_us);
+        let voters = self.raft.configuration().voters.iter().copied();
+        let ranks = voters.filter_map(|voter| {
+            let held = self.raft.match_index(voter)?;
+            let is_fit =
+                self.claims.commits[0] <= held && self.connections.has_heard(voter, since_us);
+            is_fit.then(|| (self.claims.priorities.get(&voter).copied().unwrap_or(0), held, voter))
+        });
+        ranks.max().map(|(priority, _, voter)| (priority, voter))
+    }
+
+    /// Forgets what depends on a peer whose connection has broken.
+    pub(super) fn claimant_down(&mut self, peer: NodeId) {
+        self.claims.received.remove(&peer);
+        self.claims.priorities.remove(&peer);
+        // The tenure was the operator's time to stop that member.
+        self.claims.tenure.take_if(|(former, _)| *former == peer);
+        if [self.claims.successor, self.raft.transfer_target()] == [Some(peer); 2]
+            && let Some((_, next)) = self.best_successor()
+        {
+            self.claims.successor = Some(next);
+            self.input(Input::TransferLeadership { to: Some(next) });
+            // Whoever has asked for the handover has named no target, and so keeps waiting.
+            self.transfers.aborted.retain(|aborted| *aborted != TransferAborted::Replaced);
         }
     }
 
     /// A leader's priority changes only with a restart, so its answer holds for the whole term.
     pub(super) fn claim_declined(&mut self, term: Term) {
         if term == self.raft.term() {
-            self.claims.next_us = None;
+            self.claims.is_declined = true;
+            // From now on, each heartbeat checks whether this member is still as fit.
+            self.claims.next_us = self.claims.next_us.and(Some(self.now.monotonic_us));
         }
     }
 
@@ -153,8 +222,16 @@ impl<M: StateMachine> Member<M> {
         if !self.leads() || term != self.raft.term() {
             return;
         }
+        // A follower that is still applying its log is not declined, so that it claims again.
+        let is_settled = priority == 0 || self.claims.commits[0] <= applied;
+        if is_settled {
+            self.claims.priorities.insert(from, priority);
+        }
         if priority <= self.options.priority {
-            return self.send(from, PeerMessage::ClaimDeclined { term });
+            if is_settled {
+                self.send(from, PeerMessage::ClaimDeclined { term });
+            }
+            return;
         }
         if !self.raft.configuration().voters.contains(&from) {
             return;
@@ -187,8 +264,9 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Starts the tenure of this member, which its leader has asked to take over.
-    pub(super) fn begin_tenure(&mut self) {
-        self.claims.tenure_until_us = self.now.monotonic_us + self.timeouts_us(TENURE_TIMEOUTS);
+    pub(super) fn begin_tenure(&mut self, former: NodeId) {
+        let until_us = self.now.monotonic_us + self.timeouts_us(TENURE_TIMEOUTS);
+        self.claims.tenure = self.connections.is_answering(former).then_some((former, until_us));
     }
 
     /// Backs off from the claimant, if the aborted transfer was to one.
@@ -207,6 +285,9 @@ impl<M: StateMachine> Member<M> {
     /// `leader_last` is updated.
     pub(super) fn reset_claims(&mut self, leader: Option<NodeId>) {
         self.claims.received.clear();
+        self.claims.priorities.clear();
+        self.claims.commits.fill(self.raft.commit_index());
+        self.claims.repeat();
         self.claims.next_us = (self.options.priority > 0).then_some(self.now.monotonic_us);
         let Some(leader) = leader else { return };
         let former = self.leader_last.map(|(_, former)| former);
@@ -230,7 +311,7 @@ impl<M: StateMachine> Member<M> {
 
     /// Whether this leader may give way to a claimant without disturbing an operator's work.
     fn may_yield(&self) -> bool {
-        self.claims.tenure_until_us <= self.now.monotonic_us
+        self.claims.tenure.is_none_or(|(_, until_us)| until_us <= self.now.monotonic_us)
             && !self.claims.is_leaving
             && self.raft.transfer_target().is_none()
             && !self.raft.configuration().is_joint()

@@ -148,7 +148,7 @@ impl<M: StateMachine> Member<M> {
             }
             PeerMessage::ClaimDeclined { term } => self.claim_declined(term),
             PeerMessage::Raft(message @ Message::TimeoutNow(_)) => {
-                self.begin_tenure();
+                self.begin_tenure(from);
                 self.input(Input::Receive { from, message });
             }
             PeerMessage::Raft(message) => self.input(Input::Receive { from, message }),

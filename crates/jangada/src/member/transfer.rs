@@ -2,7 +2,7 @@
 //! their results.
 
 use jangada_net::{AdminError, AdminRequest, AdminResponse};
-use jangada_raft::{Input, NodeId, TransferAborted};
+use jangada_raft::{NodeId, TransferAborted};
 
 use super::admin::AdminCaller;
 use super::{Effect, Member};
@@ -47,7 +47,7 @@ impl<M: StateMachine> Member<M> {
             self.answer_transfer(pending, AdminResponse::Transferred(self.id));
             return;
         }
-        self.input(Input::TransferLeadership { to });
+        self.hand_over(to);
         let aborted = std::mem::take(&mut self.transfers.aborted);
         if aborted.contains(&TransferAborted::Replaced) {
             for before in std::mem::take(&mut self.transfers.pending) {
@@ -63,11 +63,11 @@ impl<M: StateMachine> Member<M> {
     }
 
     pub(super) fn leave_leadership(&mut self) {
-        self.claims.leave();
+        self.withdraw_claims();
         let deadline_us = self.now.monotonic_us + self.options.election_timeout_us;
         self.transfers.leaving_leadership_us.get_or_insert(deadline_us);
         if self.leads() {
-            self.input(Input::TransferLeadership { to: None });
+            self.hand_over(None);
         }
     }
 
