@@ -99,7 +99,7 @@ pub use handle::readers::ReaderKind;
 pub use host::operations::{GroupError, GroupState, GroupStatus, GroupsWatch};
 pub use host::operations::{HostProblem, HostStatus};
 pub use jangada_net::custom::{DeliverError, Inbox, PeerTransport, QueueFull};
-pub use jangada_net::{ConnectionClass, Peer, PeerStats, Security};
+pub use jangada_net::{ConnectionClass, Peer, PeerStats, Security, Trouble};
 pub use jangada_raft::RoleKind;
 pub use jangada_raft::{Index, LogId, NodeId, Term};
 pub use log::store::{LogStore, LogWrite};

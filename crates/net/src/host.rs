@@ -3,7 +3,7 @@
 //! A host is one process, and holds at most one member of each group. All groups share its
 //! connections, so each message has a [`Route`] that names the group and its two members.
 
-use jangada_raft::{Index, Term};
+use jangada_raft::{Index, NodeId, Term};
 
 /// The group of a message, and which of its members send and receive it.
 ///
@@ -42,6 +42,7 @@ pub enum HostMessage {
     /// The sender's load. A host with groups sends it each second, and when a peer comes up.
     State(HostState),
     /// The sender has no such member. This answers a heartbeat, an append or a vote request.
+    /// A host without groups also answers [`HostMessage::State`] with it.
     Unknown,
     /// Asks the receiver to create its member. This answers [`HostMessage::Unknown`], and comes
     /// from any member whose applied membership lists the receiver.
@@ -64,6 +65,33 @@ pub enum HostMessage {
     Removed,
     /// The group was deleted. This answers any of its messages.
     Deleted,
+    /// A member of the group cannot serve. Its host repeats this each second while it lasts.
+    Troubled {
+        /// That member: the sender, or a new member for which its leader speaks.
+        member: NodeId,
+        /// What is wrong with it.
+        trouble: Trouble,
+    },
+}
+
+/// Why a member cannot serve although its host runs.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub enum Trouble {
+    /// It has stopped with an error, which its own host shows.
+    Failed = 0,
+    /// Its state differs from that of a majority, so it waits for a snapshot.
+    Quarantined = 1,
+    /// It leads, and has found that the members' states differ and no majority agrees on one.
+    Diverged = 2,
+    /// One call of its state machine has lasted for two election timeouts, or waits for a worker.
+    Blocked = 3,
+}
+
+impl Trouble {
+    /// All troubles, in the order of their numbers on the wire.
+    pub const ALL: [Trouble; 4] =
+        [Trouble::Failed, Trouble::Quarantined, Trouble::Diverged, Trouble::Blocked];
 }
 
 /// What a host tells its peers about itself, so that they can place members and leaders.
@@ -71,8 +99,12 @@ pub enum HostMessage {
 pub struct HostState {
     /// The highest feature level that the state machine of its hosted groups supports.
     pub level: u16,
+    /// The highest level that all hosts are known to have supported at the same time.
+    pub agreed_level: u16,
     /// Whether its disk is short of space.
     pub is_full: bool,
+    /// Whether it has a member of a group of which no majority is connected to it.
+    pub lacks_quorum: bool,
     /// The number of hosted groups in which it has a member.
     pub members: u32,
     /// The number of hosted groups that it leads.

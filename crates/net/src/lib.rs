@@ -30,7 +30,7 @@ pub mod visit;
 pub mod wire;
 
 pub use admin::*;
-pub use host::{HostMessage, HostState, Route};
+pub use host::{HostMessage, HostState, Route, Trouble};
 pub use join::{
     MemberInfo, MemberList, MemberListError, Presence, fetch_member_list, host_port, presence,
     round_trip,

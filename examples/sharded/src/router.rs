@@ -154,7 +154,8 @@ impl<S: Range> Router<S> {
         };
         let status = self.groups.status(group).ok();
         let status = status
-            .filter(|status| status.state == GroupState::Running && status.hosts.contains(&own));
+            .filter(|status| !matches!(status.state, GroupState::Opening | GroupState::Failed(_)))
+            .filter(|status| status.hosts.contains(&own));
         let other = match &status {
             Some(status) => status.leader.filter(is_reachable),
             None => hinted.into_iter().map(NodeId).find(is_reachable),

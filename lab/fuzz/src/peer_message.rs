@@ -4,11 +4,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::{EntryType, ProposalId};
 use jangada_net::wire::{self, DecodeError, HEADER_BYTES, NUMBER_MAX};
 use jangada_net::{
-    AdminResponse, ForwardRefusal, HostMessage, HostState, PeerMessage, Proposal, Route,
+    AdminResponse, ForwardRefusal, HostMessage, HostState, PeerMessage, Proposal, Route, Trouble,
 };
 use jangada_raft::{
     AppendOutcome, AppendRequest, AppendResponse, Heartbeat, HeartbeatResponse, Index, LogId,
-    LogIdRange, Message, PreVoteRequest, PreVoteResponse, ReadRound, Term, VoteRequest,
+    LogIdRange, Message, NodeId, PreVoteRequest, PreVoteResponse, ReadRound, Term, VoteRequest,
     VoteResponse,
 };
 
@@ -240,9 +240,11 @@ pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
 }
 
 fn host_message(input: &mut Input<'_>) -> HostMessage {
-    match input.byte() % 7 {
+    match input.byte() % 8 {
         0 => HostMessage::State(HostState {
             level: input.word(),
+            agreed_level: input.word(),
+            lacks_quorum: input.byte() & 1 == 1,
             is_full: input.byte() & 1 == 1,
             members: u32::from(input.word()),
             leaders: u32::from(input.word()),
@@ -255,6 +257,10 @@ fn host_message(input: &mut Input<'_>) -> HostMessage {
         3 => HostMessage::Probe,
         4 => HostMessage::Present { applied: Index(input.small()) },
         5 => HostMessage::Removed,
+        6 => HostMessage::Troubled {
+            member: NodeId(input.number()),
+            trouble: Trouble::ALL[usize::from(input.byte()) % Trouble::ALL.len()],
+        },
         _ => HostMessage::Deleted,
     }
 }

@@ -184,6 +184,10 @@ fn sharded_histories(states: &mut u64) -> Option<String> {
         sharded::member_that_missed_its_removal_goes_although_its_peers_are_gone,
         sharded::removed_member_does_not_block_its_successor_on_the_same_host,
         sharded::snapshot_for_a_removed_member_does_not_delay_the_next,
+        sharded::groups_are_created_and_moved_during_an_upgrade,
+        sharded::session_of_one_half_is_refused_by_the_other,
+        sharded::balancer_passes_over_a_member_that_is_still_applying,
+        sharded::blocked_leader_is_visible_and_can_be_moved_away,
     ];
     histories.into_iter().find_map(|history| {
         *states += 1;

@@ -88,6 +88,7 @@ impl World {
             self.servers.ids().into_iter().for_each(|host| self.end(host, death));
         }
         self.inject_network_faults();
+        self.inject_upgrade();
         for host in self.servers.ids() {
             if let Some(process) = &mut self.servers[host].process {
                 process.threads.iter_mut().for_each(|thread| thread.steps = 0);
@@ -171,7 +172,7 @@ impl World {
         }
     }
 
-    fn draw(&mut self, fault: Fault, times: u32) -> bool {
+    pub(crate) fn draw(&mut self, fault: Fault, times: u32) -> bool {
         self.injector.should_inject_times(fault, times, &mut self.chaos)
     }
 

@@ -12,7 +12,7 @@
 //! | `joining` | a host that joins during the run |
 //! | `machine` | the state machine of a range, which reports what it applies |
 //! | `executor`, `clients`, `operator` | requests and operations, as futures of the real handles |
-//! | `chaos` | faults |
+//! | `chaos`, `upgrades` | faults; other programs on the hosts |
 //! | `checker`, `rest` | what must hold at every step, and once the faults have stopped |
 //! | `journal`, `report` | the timeline, the counts and the result of a run |
 //! | [`histories`] | scripted runs, each of which repeats a failure of another system |
@@ -34,6 +34,7 @@ mod report;
 mod rest;
 mod setup;
 mod threads;
+mod upgrades;
 mod world;
 
 use jangada_sim::{Failure, FaultRates, Held, Plan, Scenario};

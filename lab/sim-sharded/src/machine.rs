@@ -5,6 +5,7 @@ use std::sync::mpsc::Sender;
 
 use jangada::driver::Place;
 use jangada::host::Machines;
+use jangada::raw::Versions;
 use jangada::replica::Replica;
 use jangada::{
     Context, GroupId, Index, IntoReplica, Placement, Snapshot, StateMachine, StorageError, View,
@@ -91,11 +92,16 @@ impl Range for ObservedRange {
 /// Creates the ranges of one process.
 pub(crate) struct Ranges {
     pub(crate) placement: Placement,
+    pub(crate) command_version: u16,
     pub(crate) observer: Sender<Applied>,
 }
 
 impl Machines for Ranges {
     type Machine = Replica<ObservedRange>;
+
+    fn versions(&self) -> Versions {
+        Versions { commands: self.command_version, ..Versions::of::<Self::Machine>() }
+    }
 
     fn open(&self, Place { group, .. }: Place) -> Result<Self::Machine, String> {
         let observer = self.observer.clone();

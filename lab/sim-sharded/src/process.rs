@@ -63,6 +63,8 @@ pub(crate) struct Server {
     /// Counts the ended processes, so that events for an earlier one are dropped.
     pub(crate) boot: u64,
     pub(crate) process: Option<Process>,
+    /// The command version that its installed program supports in hosted groups.
+    pub(crate) command_version: u16,
     /// Whether a script keeps the host down.
     pub(crate) stays_down: bool,
     pub(crate) paused_until_us: u64,
@@ -113,6 +115,7 @@ impl Server {
             clocks: Clocks::default(),
             boot: 0,
             process: None,
+            command_version: 1,
             stays_down: false,
             paused_until_us: 0,
             blocked_until_us: 0,
@@ -346,7 +349,8 @@ impl World {
     ) -> Result<StartedHost<Replica<Directory>>, Box<dyn Error>> {
         let placement = self.setup.placement;
         let directory = Directory::default().into_replica().map_err(|error| error.to_string())?;
-        let ranges = Ranges { placement, observer: self.observer.clone() };
+        let command_version = self.servers[host].command_version;
+        let ranges = Ranges { placement, command_version, observer: self.observer.clone() };
         let groups = Some(GroupsStart {
             factory: Factory::new(ranges, self.servers[host].groups_disk.handle())?,
             found: recovery.log.shared.groups(),

@@ -190,6 +190,10 @@ impl World {
         }
         for (group, _) in self.checker.ranges() {
             check_range(group, groups.get(&group).map_or(&[], Vec::as_slice))?;
+            let version = groups[&group][0].applied_state.versions().commands;
+            require(version == self.common_version, WORK_FINISHES, Some(group), || {
+                format!("it has the version {version}, although all hosts support more")
+            })?;
         }
         self.check_coverage()?;
         let waiting = self.executor.waiting_host();

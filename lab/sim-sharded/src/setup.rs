@@ -37,7 +37,7 @@ const HOST_FAULTS: [Fault; 7] = [
 ];
 
 /// The other faults that this world injects.
-const OTHER_FAULTS: [Fault; 18] = [
+const OTHER_FAULTS: [Fault; 19] = [
     Fault::MessageLost,
     Fault::MessageDuplicated,
     Fault::MessageReordered,
@@ -56,6 +56,7 @@ const OTHER_FAULTS: [Fault; 18] = [
     Fault::MachineSlow,
     Fault::ClockJumped,
     Fault::ClockDrifted,
+    Fault::MemberRestarted,
 ];
 
 /// What the drawn rates of a seed are divided by: those of [`HOST_FAULTS`], and the others. The

@@ -204,6 +204,7 @@ impl HostIo for SimIo<'_> {
                 (root.raft(), root.applied_state())
             }
         };
+        self.world.check_version(place.group, applied.versions().commands);
         let World { checker, journal, .. } = &mut *self.world;
         if checker.inspect(place, raft, applied, journal) {
             self.world.passed_step(self.host);

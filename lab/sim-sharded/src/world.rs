@@ -147,6 +147,8 @@ pub(crate) struct World {
     pub(crate) bounds: Bounds,
     /// What has happened to the one disk that may lose durable data in this run.
     pub(crate) damage: Option<Damage>,
+    /// The highest command version that all hosts have had installed at the same time.
+    pub(crate) common_version: u16,
     /// Whether the faults, the clients and the operator have stopped.
     pub(crate) is_calm: bool,
     /// Whether the example's agents run. A script acts alone until the calm phase.
@@ -181,6 +183,7 @@ impl World {
             journal: Journal::new(setup.keeps_lines),
             bounds: Bounds::default(),
             damage: None,
+            common_version: 1,
             is_calm: false,
             has_agents: false,
             observer,

@@ -7,7 +7,8 @@ use jangada_sim_sharded::{HAPPENED, ShardedScenario};
 #[test]
 fn groups_split_and_move_safely_while_hosts_crash() {
     let faults = "power-lost=0.004,crash-at-worst=0.005,crash-in-operation=0.004,partition=0.01,\
-                  machine-slow=0.0003,disk-full=0.001,connection-reset=0.001,name-lost=0.5";
+                  machine-slow=0.0003,disk-full=0.001,connection-reset=0.001,name-lost=0.5,\
+                  member-restarted=0.005";
     let faults: FaultPlan = faults.parse().expect("known faults");
     let options = SweepOptions {
         plan: Plan { faults, ..Plan::default() },
@@ -28,6 +29,8 @@ fn groups_split_and_move_safely_while_hosts_crash() {
         "actions of the balancer",
         "groups created by the operator",
         "hosts joined",
+        "upgrades completed",
+        "downgrades",
         "crashes",
         "crashes after a step of a split or removal",
     ] {
@@ -73,4 +76,9 @@ histories! {
     command_that_a_snapshot_leaves_in_doubt_is_repeated_at_rest,
     new_group_is_excused_if_one_of_its_two_voters_loses_its_disk,
     elections_are_the_same_with_and_without_the_fast_path,
+    groups_are_created_and_moved_during_an_upgrade,
+    completed_upgrade_outlasts_restarts,
+    session_of_one_half_is_refused_by_the_other,
+    balancer_passes_over_a_member_that_is_still_applying,
+    blocked_leader_is_visible_and_can_be_moved_away,
 }

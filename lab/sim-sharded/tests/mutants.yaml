@@ -77,3 +77,27 @@ mutants:
   - file: crates/jangada/src/member/snapshots/sender.rs
     before: self.forget_former_members();
     after: ""
+
+- name: group_raises_its_version_alone
+  bug: During an upgrade, a group rises to a version that other hosts do not support
+  prints: no group rises above
+  edits:
+  - file: crates/jangada/src/member/version.rs
+    before: Versions::decode(self.levels.ceiling)
+    after: Versions::decode(self.levels.own)
+
+- name: halves_of_a_split_share_session_ids
+  bug: Both halves of a split give out the same session IDs, so a client gets another's reply
+  prints: no session is taken for another
+  edits:
+  - file: crates/jangada/src/typed/sessions/table.rs
+    before: SessionId::opened_by(header.group, header.log_id, header.time_ms)
+    after: SessionId(header.log_id.index.0)
+
+- name: balancer_chooses_a_member_that_lags
+  bug: Leadership goes to a member that has the whole log, but is still applying it
+  prints: a member that lags does not lead
+  edits:
+  - file: crates/jangada/src/host/balance.rs
+    before: member.keeps_up(*voter)
+    after: member.keeps_up(*voter) || true

@@ -34,6 +34,13 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// How often a change that waits for a joining member says so.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// After this time, the hosts' reports show all that had happened before: a second until a host
+/// reviews its members, another until it reports, and the way through the network.
+const REPORT_DELAY: Duration = Duration::from_millis(2500);
+
+/// Fails if hosted groups still need this host.
+pub(crate) type RemovalCheck = dyn Fn(NodeId) -> Result<(), MemberError> + Send + Sync;
+
 /// One member of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -101,6 +108,26 @@ pub enum MemberError {
          them, or remove the failed members first"
     )]
     NoQuorum,
+    /// The host still runs members of hosted groups.
+    #[error(
+        "host {host} still has members of {groups} groups; move them away with \
+         `Groups::set_hosts` before you remove it"
+    )]
+    HasGroups {
+        /// The host.
+        host: NodeId,
+        /// The number of those groups.
+        groups: u32,
+    },
+    /// The host is down, and a hosted group that has no quorum may need it to return.
+    #[error(
+        "a group on host {on} has no quorum, and a removed host could never return to it; start \
+         the hosts that are down, or first call `Groups::force_single_member` for that group"
+    )]
+    GroupWithoutQuorum {
+        /// A host with a member of that group.
+        on: NodeId,
+    },
     /// The address is empty or too long, or the cluster is at its largest size.
     #[error("a cluster has at most 32 voters and 64 members, and an address has 1 to 512 bytes")]
     Invalid,
@@ -239,6 +266,10 @@ impl<M: StateMachine> Handle<M> {
         {
             return Err(MemberError::Address(address.clone()));
         }
+        let check = self.shared().removal_check.get().filter(|_| matches!(goal, Goal::Removed));
+        if check.is_some() {
+            std::thread::sleep(REPORT_DELAY);
+        }
         let mut obstructed_since = None;
         loop {
             // A removal is final, so it needs no leader to confirm it. A member that has removed
@@ -255,7 +286,10 @@ impl<M: StateMachine> Handle<M> {
                     self.await_joining(&membership, is_abandoned)?;
                     None
                 }
-                Step::Request(change) => self.request(membership.configuration(), change)?,
+                Step::Request(change) => match check.map_or(Ok(()), |check| check(id)) {
+                    Ok(()) => self.request(membership.configuration(), change)?,
+                    Err(obstacle) => Some(obstacle),
+                },
             };
             let since = obstructed_since.take().unwrap_or_else(Instant::now);
             match obstacle {

@@ -111,6 +111,8 @@ pub(crate) struct Shared<M: StateMachine> {
     /// Whether the built-in transport dials the members' addresses.
     pub(crate) uses_tcp: AtomicBool,
     pub(crate) keys: KnownKeys,
+    /// Set in the root group of a host with groups.
+    pub(crate) removal_check: OnceLock<Box<members::RemovalCheck>>,
     inner: Mutex<Inner<M>>,
 }
 
@@ -262,6 +264,7 @@ impl<M: StateMachine> Handle<M> {
             query_permits,
             is_backing_up,
             uses_tcp,
+            removal_check: OnceLock::new(),
             keys,
             inner,
         };

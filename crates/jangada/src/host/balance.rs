@@ -31,10 +31,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
+use jangada_net::Trouble;
 use jangada_raft::NodeId;
 
 use super::members::Members;
-use super::table::{Key, Running};
+use super::table::{Key, Running, Slot};
 use crate::member::host_of;
 
 /// For how many election timeouts the balancer leaves a group alone after a transfer. A failed
@@ -69,17 +70,35 @@ impl Members {
             return;
         }
         for key in self.movable_leaders() {
-            let running = self.table[key].running_mut().expect("a leader runs");
             let quota_of = |voter: &NodeId| quotas.get(&host_of(*voter)).copied().unwrap_or(0);
-            let successors = successors(running).filter(|voter| quota_of(voter) > 0);
+            let successors = successors(&self.table[key]).filter(|voter| quota_of(voter) > 0);
             let Some(successor) = successors.max_by_key(quota_of) else { continue };
             quotas.entry(host_of(successor)).and_modify(|quota| *quota -= 1);
-            running.transferred_us = Some(self.now.monotonic_us);
-            // The response is not needed, because the next plan sees whether the transfer has
-            // worked.
-            let handle = running.handle.clone();
-            self.with_handle_of(key, |_| drop(handle.transfer_leadership(successor)));
+            self.transfer(key, successor);
         }
+    }
+
+    /// Moves leadership away from a member that cannot serve, if another one can.
+    pub(super) fn relieve(&mut self, key: Key) {
+        let slot = &self.table[key];
+        let may_move = |running: &Running| running.leads && !self.is_cooling_down(running);
+        let successor = slot.running().is_some_and(may_move).then(|| successors(slot).next());
+        if let Some(successor) = successor.flatten() {
+            self.transfer(key, successor);
+        }
+    }
+
+    /// The response is not needed, because the next review sees whether the transfer has worked.
+    fn transfer(&mut self, key: Key, successor: NodeId) {
+        let running = self.table[key].running_mut().expect("a leader runs");
+        running.transferred_us = Some(self.now.monotonic_us);
+        let handle = running.handle.clone();
+        self.with_handle_of(key, |_| drop(handle.transfer_leadership(successor)));
+    }
+
+    fn is_cooling_down(&self, running: &Running) -> bool {
+        let cooldown_us = COOLDOWN_TIMEOUTS * self.options.election_timeout_us;
+        running.transferred_us.is_some_and(|us| self.now.monotonic_us < us + cooldown_us)
     }
 
     /// Returns the loads of the hosts that vote in any group which this thread leads. Other hosts
@@ -106,7 +125,6 @@ impl Members {
     /// have had no recent transfer. Leaders without any transfer come first and the most recent
     /// transfers last, so that a transfer which an application has asked for is undone last.
     fn movable_leaders(&self) -> Vec<Key> {
-        let cooldown_us = COOLDOWN_TIMEOUTS * self.options.election_timeout_us;
         let mut movable = Vec::new();
         for (key, slot) in self.table.iter() {
             let Some(running) = slot.running().filter(|running| running.leads) else { continue };
@@ -117,9 +135,7 @@ impl Members {
                 || !applied.membership.is_settled()
                 || applied.membership.configuration() != raft.configuration()
                 || raft.transfer_target().is_some();
-            let is_cooling_down =
-                running.transferred_us.is_some_and(|us| self.now.monotonic_us < us + cooldown_us);
-            if !is_changing && !is_cooling_down {
+            if !is_changing && !self.is_cooling_down(running) {
                 movable.push((running.transferred_us, key));
             }
         }
@@ -131,7 +147,10 @@ impl Members {
 /// Returns the voters that could take over from this leader: they respond, and have nearly caught
 /// up. Under load even a healthy follower lacks the newest entries, so a voter may trail the
 /// leader's applied index by the number of uncommitted entries. The transfer waits for the rest.
-fn successors(running: &Running) -> impl Iterator<Item = NodeId> + '_ {
+/// A voter must also have applied its log, or the clients of the new leader would wait for that.
+/// A blocked leader cannot tell, because its followers have forgotten the hash that it asks for.
+fn successors(slot: &Slot) -> impl Iterator<Item = NodeId> + '_ {
+    let running = slot.running().expect("a leader runs");
     let member = &running.member;
     let raft = running.member.raft();
     let in_flight = raft.last_index().0 - raft.commit_index().0;
@@ -139,6 +158,8 @@ fn successors(running: &Running) -> impl Iterator<Item = NodeId> + '_ {
     raft.configuration().voters.iter().copied().filter(move |voter| {
         *voter != raft.id()
             && member.is_answering(*voter)
+            && (member.keeps_up(*voter) || slot.health.shown() == Some(Trouble::Blocked))
+            && slot.health.trouble_of(*voter).is_none()
             && raft.match_index(*voter).is_some_and(|index| index.0 >= needed)
     })
 }

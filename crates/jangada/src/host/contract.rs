@@ -17,6 +17,7 @@ use crate::handle::Handle;
 use crate::log::requests::{HostedGroups, LogRequest, LogResponse};
 use crate::machine::StateMachine;
 use crate::machine::saved::jobs::StateJob;
+use crate::machine::versions::Versions;
 use crate::member::metadata::Quarantine;
 use crate::member::{
     Event, GroupId, Member, PeerRejection, Peers, Place, RecoveryReport, SnapshotWork,
@@ -83,6 +84,11 @@ impl<R: StateMachine> std::fmt::Debug for StartedHost<R> {
 pub trait Machines: Send + Sync + 'static {
     /// The state machine that all hosted groups run.
     type Machine: StateMachine;
+
+    /// What this program supports. A simulator can thus run two builds with one type.
+    fn versions(&self) -> Versions {
+        Versions::of::<Self::Machine>()
+    }
 
     /// Opens a member's state machine, or creates an empty one.
     ///

@@ -9,7 +9,7 @@ use std::any::Any;
 use std::sync::Arc;
 use std::task::Waker;
 
-use jangada_net::{ConfigurationTag, PeerMessage};
+use jangada_net::{ConfigurationTag, PeerMessage, Trouble};
 use jangada_raft::{Configuration, Index, MemberChange, Message, NodeId, Raft, RoleKind};
 
 use super::output::HostedIo;
@@ -101,6 +101,9 @@ pub(super) trait HostedMember: AnyMember {
     fn is_intact_since(&self, index: Index) -> bool;
     /// Whether the peer is connected and, if this member leads, has responded recently.
     fn is_answering(&self, peer: NodeId) -> bool;
+    /// On a leader: whether the peer has applied what this member had applied a moment ago.
+    fn keeps_up(&self, peer: NodeId) -> bool;
+    fn trouble(&self) -> Option<Trouble>;
     fn supports_snapshots(&self) -> bool;
     fn handle(&self) -> Arc<dyn AnyHandle>;
     fn shrink_buffers(&mut self);
@@ -240,6 +243,14 @@ impl<M: StateMachine> HostedMember for ServingDriver<M> {
 
     fn is_answering(&self, peer: NodeId) -> bool {
         self.member().is_answering(peer)
+    }
+
+    fn keeps_up(&self, peer: NodeId) -> bool {
+        self.member().keeps_up(peer)
+    }
+
+    fn trouble(&self) -> Option<Trouble> {
+        self.member().trouble()
     }
 
     fn supports_snapshots(&self) -> bool {

@@ -23,7 +23,6 @@ use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
 use crate::machine::saved::SavedState;
 use crate::machine::saved::jobs::{StateJob, StateJobResult};
-use crate::machine::versions::Versions;
 use crate::member::{
     Budgets, GroupId, Hosting, Member, MemberStart, Now, Options, Place, StartError, generation_of,
     member_id,
@@ -50,6 +49,7 @@ pub(super) struct MemberPlan {
     pub(super) now: Now,
     pub(super) boot_id: u64,
     pub(super) seed: u64,
+    pub(super) level: u16,
     pub(super) options: Options,
     pub(super) budgets: Arc<Budgets>,
 }
@@ -85,7 +85,7 @@ impl Factory {
         Ok(Factory(Arc::new(Typed { machines, files: Files::new(disk)? })))
     }
 
-    /// The encoded [`Versions`] of the hosted state machine.
+    /// The encoded versions of the hosted state machine.
     pub(super) fn level(&self) -> u16 {
         self.0.level()
     }
@@ -173,7 +173,7 @@ struct Typed<S, D: Disk> {
 
 impl<S: Machines, D: Disk + Clone> Storage for Typed<S, D> {
     fn level(&self) -> u16 {
-        Versions::of::<S::Machine>().encode()
+        self.machines.versions().encode()
     }
 
     fn open(&self, place: Place, backup: Option<Backup>) -> Result<Box<dyn OpenedMachine>, String> {
@@ -236,7 +236,7 @@ impl<M: StateMachine> OpenedMachine for Opened<M> {
         let now = plan.now;
         let boot_id = plan.boot_id;
         let group = plan.place.group;
-        let (start, hosting) = plan.into_start(Versions::of::<M>().encode(), saved);
+        let (start, hosting) = plan.into_start(saved);
         let member = Member::hosted_with_state(now, start, machine, hosting, is_loaded)?;
         let (mut driver, _) = ServingDriver::new(boot_id, group.0, member);
         driver.use_worker();
@@ -247,7 +247,7 @@ impl<M: StateMachine> OpenedMachine for Opened<M> {
 impl MemberPlan {
     /// Combines the plan, the recovered log and the saved state into the arguments that start a
     /// member.
-    fn into_start(self, level: u16, saved: Option<SavedState>) -> (MemberStart, Hosting) {
+    fn into_start(self, saved: Option<SavedState>) -> (MemberStart, Hosting) {
         let OpenedLog { recovered, time_ms } = *self.log;
         let hosting = Hosting { budgets: self.budgets, recovered_at: recovered.recovered_at };
         let start = MemberStart {
@@ -260,7 +260,7 @@ impl MemberPlan {
             log: recovered.range,
             time_ms,
             metadata: recovered.metadata,
-            level,
+            level: self.level,
             faulty: recovered.faulty,
             recovering: recovered.recovering,
             saved,

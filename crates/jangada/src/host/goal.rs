@@ -5,6 +5,9 @@
 //! which the host polls whenever the group's member may have changed. The goal inspects the member,
 //! takes the next step if one is due, and returns without blocking.
 
+use jangada_net::Trouble;
+use jangada_raft::NodeId;
+
 use super::erased::AnyHandle;
 use super::factory::Contents;
 use super::mailbox::Note;
@@ -13,6 +16,7 @@ use super::operations::Backup;
 use super::shared::{MemberState, SharedHost};
 use super::table::{AfterClosing, Key, Slot};
 use crate::log::requests::Origin;
+use crate::machine::versions::Versions;
 use crate::member::{GroupId, Options, Place, member_id};
 
 /// An operation in progress. If the host stops before the goal is done, the goal is dropped.
@@ -52,6 +56,17 @@ impl GoalContext<'_> {
 
     pub(crate) fn shared(&self) -> &SharedHost {
         &self.members.shared
+    }
+
+    /// The encoded versions to which a group rises whose only member is on this host.
+    pub(crate) fn founder_level(&self) -> u16 {
+        let own = Versions::decode(self.members.factory.level());
+        own.common(Versions::decode(self.members.agreed_level)).encode()
+    }
+
+    /// What has been reported of another member of the group.
+    pub(crate) fn trouble_of(&self, member: NodeId) -> Option<Trouble> {
+        self.slot()?.health.trouble_of(member)
     }
 
     /// The state of the member or its tombstone; `None` if the host has neither.

@@ -51,12 +51,13 @@ use jangada_raft::{Configuration, Index, NodeId, Term};
 use super::contract::HostIo;
 use super::erased::HostedMember;
 use super::factory::{Contents, MemberPlan, OpenedMachine};
+use super::health::Health;
 use super::jobs::{Lease, Outcome, disposal_job};
 use super::members::Members;
 use super::shared::{MemberState, Row};
 use super::table::{AfterClosing, Key, Opening, Running, Slot, Stage};
 use crate::log::requests::{LogRequest, OpenedLog, Origin};
-use crate::member::{Event, GroupId, Place, StartError, StopReason};
+use crate::member::{Event, GroupEvent, GroupId, Place, StartError, StopReason};
 
 /// No member is created in a higher term than this, so that a faulty host cannot use up the terms
 /// of a group. Restores and elections together stay far below it.
@@ -138,8 +139,15 @@ impl Members {
         self.tombstones.remove(&place.group);
         let stage = self.begin_opening(place, origin, contents);
         let leader_seen_us = self.now.monotonic_us;
-        let slot =
-            Slot { place, stage, peers: Vec::new(), contact: None, leader_seen_us, parent: None };
+        let slot = Slot {
+            place,
+            stage,
+            peers: Vec::new(),
+            contact: None,
+            leader_seen_us,
+            parent: None,
+            health: Health::default(),
+        };
         let key = self.table.insert(slot);
         self.publish(key);
         key
@@ -199,6 +207,7 @@ impl Members {
             // IDs.
             boot_id: self.shared.next_random(),
             seed: self.shared.next_random(),
+            level: self.factory.level(),
             options: self.options,
             budgets: self.budgets.clone(),
         };
@@ -244,6 +253,7 @@ impl Members {
         slot.peers.clear();
         slot.leader_seen_us = self.now.monotonic_us;
         self.schedule.enqueue(key);
+        self.push(key, Event::Group(GroupEvent::AgreedLevel(self.agreed_level)));
         events.into_iter().for_each(|event| self.push(key, event));
         if self.log.is_full {
             self.push(key, Event::LogFull);
@@ -362,7 +372,12 @@ impl Members {
     pub(super) fn record_tombstone(&mut self, tombstone: Tombstone) {
         let place = tombstone.place;
         self.tombstones.insert(place.group, tombstone);
-        self.publish_row(Row { place, state: tombstone.state(), handle: None });
+        self.publish_row(Row {
+            place,
+            state: tombstone.state(),
+            handle: None,
+            health: Health::default(),
+        });
     }
 
     /// Sends `Deleted` to the member's peers if the member leads. The leader stops as soon as it
@@ -377,10 +392,15 @@ impl Members {
     }
 
     /// Publishes the member's current state and handle to applications.
-    fn publish(&mut self, key: Key) {
+    pub(super) fn publish(&mut self, key: Key) {
         let slot = &self.table[key];
         let handle = slot.running().map(|running| running.handle.clone());
-        self.publish_row(Row { place: slot.place, state: slot.state(), handle });
+        self.publish_row(Row {
+            place: slot.place,
+            state: slot.state(),
+            handle,
+            health: slot.health.clone(),
+        });
     }
 
     fn publish_row(&mut self, row: Row) {

@@ -40,6 +40,7 @@ use super::peers::{Link, LogHealth};
 use super::schedule::Schedule;
 use super::shared::SharedHost;
 use super::table::{AfterClosing, Key, Stage, Table};
+use super::upgrades::FIRST_LEVEL;
 use crate::handle::Inbox;
 use crate::log::requests::{LogResponse, Origin};
 use crate::member::{Budgets, Event, GroupId, Now, Options, Place, StartError, StopReason};
@@ -100,6 +101,10 @@ pub(super) struct Members {
     /// The last known state of the other hosts, by host ID.
     pub(super) links: BTreeMap<NodeId, Link>,
     pub(super) log: LogHealth,
+    /// The encoded versions that all hosts have supported: see `upgrades`.
+    pub(super) agreed_level: u16,
+    /// Whether the root group's applied membership lists this host. Only the first thread knows.
+    pub(super) is_listed: bool,
 
     pub(super) out: Outbox,
     /// The effects that wait for the end of the current member's step. The vector is empty between
@@ -151,6 +156,8 @@ impl Members {
             trusted: Vec::new(),
             links: BTreeMap::new(),
             log: LogHealth::new(found.has_lost),
+            agreed_level: FIRST_LEVEL,
+            is_listed: false,
             out: Outbox::new(shared.host_id(), thread, shared.mailbox.clone()),
             deferred: Vec::new(),
             should_notify: false,
@@ -297,6 +304,8 @@ impl Members {
     /// or each [`REVIEW_INTERVAL_US_MAX`] if that is shorter.
     fn review(&mut self) {
         self.reviews += 1;
+        self.review_health();
+        self.agree_with_groups();
         if self.thread == 0 {
             self.report_to_hosts();
         }

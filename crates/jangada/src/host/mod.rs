@@ -19,6 +19,7 @@
 //! | `factory`, `files`, `erased` | all that depends on the type of the state machine or the disk |
 //! | `peers` | telling members about other hosts and about the disk |
 //! | `probes`, `splits`, `balance` | finding removed members, seeding new groups, moving leaders |
+//! | `health`, `upgrades` | members that cannot serve; the versions that groups may use |
 //! | `shared`, `goal`, `operations` | the applications' view, and their operations |
 
 mod balance;
@@ -27,6 +28,7 @@ mod erased;
 mod factory;
 mod files;
 mod goal;
+mod health;
 mod jobs;
 mod lifecycle;
 mod mailbox;
@@ -43,6 +45,7 @@ mod splits;
 mod table;
 #[cfg(test)]
 mod tests;
+mod upgrades;
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -59,6 +62,7 @@ pub use shared::{HostCounts, MemberState, SharedHost};
 use crate::driver::Driver;
 use crate::driver::serving::ServingDriver;
 use crate::handle::Inbox;
+use crate::handle::members::MemberError;
 use crate::log::requests::LogResponse;
 use crate::machine::StateMachine;
 use crate::member::{
@@ -105,6 +109,16 @@ impl Host {
         let mut others = Host::for_each_thread(place, Box::new(driver), groups)?;
         let first = others.remove(0);
         let shared = first.members.as_ref().map(|members| members.shared.clone());
+        if let Some(shared) = shared.as_ref().map(Arc::downgrade) {
+            root.shared().removal_check.get_or_init(|| {
+                Box::new(move |host| {
+                    health::check_removal(
+                        &shared.upgrade().ok_or(MemberError::Stopped)?.hosts(),
+                        host,
+                    )
+                })
+            });
+        }
         Ok(StartedHost { mailbox: first.mailbox.clone(), first, others, root, shared })
     }
 
@@ -192,6 +206,13 @@ impl Host {
                 match (message, members) {
                     (PeerMessage::Host(HostMessage::State(state)), Some(members)) => {
                         members.host_reported(from, state);
+                    }
+                    (PeerMessage::Host(HostMessage::State(_)), None) if !self.is_closing => {
+                        // If this is lost, the peer's next report is answered.
+                        let _ = io.send(from, route, &PeerMessage::Host(HostMessage::Unknown));
+                    }
+                    (PeerMessage::Host(HostMessage::Unknown), Some(members)) => {
+                        members.host_lacks_groups(from);
                     }
                     (PeerMessage::Host(_), _) => {}
                     (message, _) => root.push(Event::Received { from, message }),

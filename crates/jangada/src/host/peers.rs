@@ -37,6 +37,8 @@ pub(super) enum HostChange {
     Space { is_full: bool },
     /// The peer `witness` has revealed that the log's disk is an older image.
     RolledBack { witness: NodeId },
+    /// All hosts have supported these encoded versions.
+    Agreed(u16),
 }
 
 /// A change of another host, or of a connection to that host.
@@ -135,6 +137,7 @@ impl Members {
                 self.update_host(host, |row| {
                     row.is_up = false;
                     row.state = None;
+                    row.lacks_groups = false;
                 });
             }
             _ => {}
@@ -151,12 +154,16 @@ impl Members {
         let own_state = self.own_state();
         let mut hosts = lock(&self.shared.hosts);
         hosts.retain(|id, _| is_host(id));
-        hosts.insert(own, HostRow { id: own, is_up: true, state: Some(own_state) });
+        hosts.insert(
+            own,
+            HostRow { id: own, is_up: true, state: Some(own_state), lacks_groups: false },
+        );
         for &id in peers.addresses.keys().filter(|id| is_host(id)) {
             let is_up = self.links.get(&id).is_some_and(|link| link.is_up);
-            hosts.entry(id).or_insert(HostRow { id, is_up, state: None });
+            hosts.entry(id).or_insert(HostRow { id, is_up, state: None, lacks_groups: false });
         }
         drop(hosts);
+        self.is_listed = peers.membership.lists(own);
         self.shared.notify();
         for host in &peers.removed {
             if self.links.contains_key(host) {
@@ -174,10 +181,18 @@ impl Members {
         if self.links.get(&host).and_then(|link| link.level) != Some(state.level) {
             self.announce(HostChange::Peer(host, LinkChange::Level(state.level)));
         }
+        self.agree_on(state.agreed_level);
+        self.agree_with_hosts();
+    }
+
+    /// Records that a host runs no groups, so that its versions do not matter.
+    pub(super) fn host_lacks_groups(&mut self, host: NodeId) {
+        self.update_host(host, |row| row.lacks_groups = row.is_up && row.state.is_none());
     }
 
     /// Sends this host's state to all others.
     pub(super) fn report_to_hosts(&mut self) {
+        self.agree_with_hosts();
         let state = self.own_state();
         self.update_host(self.shared.host_id(), |row| row.state = Some(state));
         for (host, _) in self.links.iter().filter(|(_, link)| link.is_up) {
@@ -190,7 +205,14 @@ impl Members {
         let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let members = narrow(counts.members);
         let leaders = narrow(counts.leaders);
-        HostState { level: self.factory.level(), is_full: self.log.is_full, members, leaders }
+        HostState {
+            level: self.factory.level(),
+            agreed_level: self.agreed_level,
+            is_full: self.log.is_full,
+            lacks_quorum: counts.without_quorum > 0,
+            members,
+            leaders,
+        }
     }
 
     /// Updates the host's row in `SharedHost`, and has the watchers notified if the row has
@@ -229,6 +251,7 @@ impl Members {
                 self.push_to_all(|| if is_full { Event::LogFull } else { Event::LogHasSpace });
             }
             HostChange::RolledBack { witness } => self.rolled_back(witness),
+            HostChange::Agreed(level) => self.level_agreed(level),
         }
     }
 
@@ -274,7 +297,7 @@ impl Members {
         }
     }
 
-    fn push_to_all(&mut self, event: impl Fn() -> Event) {
+    pub(super) fn push_to_all(&mut self, event: impl Fn() -> Event) {
         for (key, slot) in self.table.iter_mut() {
             if let Some(running) = slot.running_mut() {
                 running.member.push(event());

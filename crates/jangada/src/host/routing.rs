@@ -99,6 +99,9 @@ impl Members {
             (PeerMessage::Host(HostMessage::Create { term, split }), None) => {
                 self.creation_requested(to, from, term, split);
             }
+            (PeerMessage::Host(HostMessage::Troubled { member, trouble }), Some(key)) => {
+                self.trouble_reported(key, from, member, trouble);
+            }
             (PeerMessage::Host(_), _) => {}
             (message, Some(key)) => self.deliver(key, from, message, io),
             (message, None) => {

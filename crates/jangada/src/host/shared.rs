@@ -2,18 +2,19 @@
 //!
 //! Applications look up a group for each request, and must not wait for an event thread to answer.
 //! So the event threads publish a [`Row`] for each member. A row changes only when its member
-//! enters another stage, which is rare, so an ordinary step takes none of these locks.
+//! changes its stage or its health, which is rare, so an ordinary step takes none of these locks.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
-use jangada_net::HostState;
+use jangada_net::{HostState, Trouble};
 use jangada_raft::NodeId;
 use tokio::sync::watch;
 
 use super::erased::AnyHandle;
 use super::goal::Goal;
+use super::health::Health;
 use super::mailbox::{Mailbox, Note};
 use crate::handle::{Handle, lock};
 use crate::machine::StateMachine;
@@ -49,6 +50,14 @@ pub struct HostCounts {
     pub opening: u64,
     /// The members that have failed.
     pub failed: u64,
+    /// The members that are quarantined.
+    pub quarantined: u64,
+    /// The members of groups in which no majority agrees on the state.
+    pub diverged: u64,
+    /// The members whose state machines are blocked.
+    pub blocked: u64,
+    /// The members of groups of which no majority is connected to this host.
+    pub without_quorum: u64,
     /// The messages that were dropped because their term was too high.
     pub dropped_messages: u64,
 }
@@ -60,6 +69,7 @@ pub(crate) struct Row {
     pub(crate) state: MemberState,
     /// Set while the member runs.
     pub(crate) handle: Option<Arc<dyn AnyHandle>>,
+    pub(super) health: Health,
 }
 
 /// The published state of a host, which is a member of the root group.
@@ -69,6 +79,8 @@ pub(crate) struct HostRow {
     pub(crate) is_up: bool,
     /// The host's last report. `None` while the host is down, and for a host without groups.
     pub(crate) state: Option<HostState>,
+    /// Whether the host has said that it runs no groups.
+    pub(crate) lacks_groups: bool,
 }
 
 /// The applications' view of a host with groups. The view stays valid after the host has stopped.
@@ -120,7 +132,15 @@ impl SharedHost {
             match row.state {
                 MemberState::Opening => counts.opening += 1,
                 MemberState::Failed(_) => counts.failed += 1,
-                MemberState::Running => {}
+                MemberState::Running => {
+                    counts.without_quorum += u64::from(row.health.lacks_quorum);
+                    match row.health.shown() {
+                        Some(Trouble::Quarantined) => counts.quarantined += 1,
+                        Some(Trouble::Diverged) => counts.diverged += 1,
+                        Some(Trouble::Blocked) => counts.blocked += 1,
+                        Some(Trouble::Failed) | None => {}
+                    }
+                }
                 MemberState::Closing | MemberState::Removed | MemberState::Deleted => continue,
             }
             counts.members += 1;

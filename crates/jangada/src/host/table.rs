@@ -14,6 +14,7 @@ use jangada_raft::NodeId;
 
 use super::erased::{AnyHandle, HostedMember};
 use super::factory::OpenedMachine;
+use super::health::Health;
 use super::jobs::Lease;
 use super::shared::MemberState;
 use super::splits::Parent;
@@ -41,6 +42,7 @@ pub(super) struct Slot {
     /// Set if this member's group comes from a split, and the old group's member on this host has
     /// waited for the group or has sent this member a seed. See `splits`.
     pub(super) parent: Option<Parent>,
+    pub(super) health: Health,
 }
 
 /// The stage that a member has reached. The module `lifecycle` describes the transitions.

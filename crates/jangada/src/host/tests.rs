@@ -381,7 +381,7 @@ impl Bench {
     /// Delivers the peer's report about its disk.
     fn report_peer(&mut self, is_full: bool) {
         let level = Versions::of::<Idle>().encode();
-        let state = HostMessage::State(HostState { level, is_full, members: 0, leaders: 0 });
+        let state = HostMessage::State(HostState { level, is_full, ..HostState::default() });
         let route = Route::root(GroupId::ROOT.0);
         let message = PeerMessage::Host(state);
         self.mailbox.push(HostEvent::Received { from: PEER, route, message });

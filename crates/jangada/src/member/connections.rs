@@ -140,6 +140,7 @@ impl<M: StateMachine> Member<M> {
             self.connections.open.retain(|known, _| !is_replaced(*known, peer));
             // The peer may have restarted, and rebuilt its state.
             self.hashes.agreed = None;
+            self.hashes.answered.remove(&peer);
         }
         self.connections.up(peer, self.now.monotonic_us);
         self.input(Input::PeerUp(peer));

@@ -103,6 +103,8 @@ pub enum GroupEvent {
         /// The encoded [`Versions`](crate::raw::Versions) of the hosted state machine there.
         level: u16,
     },
+    /// All hosts have supported these encoded versions. The group rises no higher.
+    AgreedLevel(u16),
     /// The root group has found that the host's disk is an older image. The member recovers.
     DiskRolledBack {
         /// The host that knows a later state of this one.

@@ -69,6 +69,10 @@ pub(super) struct Hashes {
     rounds: VecDeque<Round>,
     /// When the leader requests hashes next, in monotonic microseconds.
     ask_us: u64,
+    /// On the leader: the indexes of its last two requests, the older one first.
+    asked: [Index; 2],
+    /// On the leader: the last index for which each peer has responded since it connected.
+    pub(super) answered: BTreeMap<NodeId, Index>,
     /// On a hosted leader: the last index at which all members have agreed. It asks no more until
     /// it has applied further entries.
     pub(super) agreed: Option<Index>,
@@ -136,6 +140,14 @@ impl<M: StateMachine> Member<M> {
         self.leads() && self.hashes.agreed.is_none_or(|agreed| agreed != self.applier.applied())
     }
 
+    /// On a leader: whether a peer has applied what this member had applied a moment ago. A peer
+    /// responds only once it has applied the index, and gets half an interval for that.
+    pub(crate) fn keeps_up(&self, peer: NodeId) -> bool {
+        let Hashes { asked: [earlier, last], answered, ask_us, .. } = &self.hashes;
+        let is_recent = self.now.monotonic_us + REQUEST_INTERVAL_US / 2 < *ask_us;
+        answered.get(&peer) >= Some(if is_recent { earlier } else { last })
+    }
+
     /// Responds with this member's hash at `index`, at once or when it has applied that entry.
     pub(super) fn hash_requested(&mut self, from: NodeId, index: Index) {
         if let Some(hash) = self.applier.hash_at(index) {
@@ -171,6 +183,7 @@ impl<M: StateMachine> Member<M> {
         if self.raft.role() != RoleKind::Leader {
             return;
         }
+        self.hashes.answered.insert(from, index);
         if let Some(round) = self.hashes.rounds.iter_mut().find(|round| round.index == index) {
             round.answers.insert(from, hash);
             self.compare_round(index);
@@ -233,6 +246,7 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn forget_rounds(&mut self) {
         self.hashes.rounds.clear();
         self.hashes.requests.clear();
+        self.hashes.answered.clear();
         self.hashes.agreed = None;
         self.hashes.split = None;
     }
@@ -265,6 +279,8 @@ impl<M: StateMachine> Member<M> {
         let own = self.applier.hash_at(index).expect("the hash of the last entry applied is known");
         let now_us = self.now.monotonic_us;
         let members = self.compared_members();
+        self.hashes.asked = [self.hashes.asked[1], index];
+        self.hashes.answered.retain(|peer, _| members.contains(peer));
         match self.hashes.rounds.iter_mut().find(|round| round.index == index) {
             // Nothing was applied since. Members that have not responded are asked again.
             Some(_) => {}

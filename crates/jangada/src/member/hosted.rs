@@ -15,7 +15,7 @@
 
 use std::sync::Arc;
 
-use jangada_net::PeerMessage;
+use jangada_net::{PeerMessage, Trouble};
 use jangada_raft::{Index, Input, Message, NodeId};
 
 use super::budgets::{Budgets, Resource, Shares};
@@ -149,6 +149,13 @@ impl<M: StateMachine> Member<M> {
         self.connections.is_answering(peer)
     }
 
+    /// Why this member cannot serve properly, if it cannot.
+    pub(crate) fn trouble(&self) -> Option<Trouble> {
+        (self.is_blocked().then_some(Trouble::Blocked))
+            .or(self.quarantine().map(|_| Trouble::Quarantined))
+            .or(self.hashes.split().map(|_| Trouble::Diverged))
+    }
+
     pub(super) fn is_hosted(&self) -> bool {
         self.hosted.is_some()
     }
@@ -159,6 +166,7 @@ impl<M: StateMachine> Member<M> {
             GroupEvent::Persist => self.persist(),
             _ if !self.is_hosted() => {}
             GroupEvent::PeerLevel { peer, level } => self.levels.hosted_peer_reported(peer, level),
+            GroupEvent::AgreedLevel(level) => self.levels.ceiling = level,
             GroupEvent::DiskRolledBack { witness } => self.rolled_back(witness),
             GroupEvent::SplitEstablished(new_group) => self.split_established(new_group),
             GroupEvent::CampaignSoon => self.campaign_soon(),

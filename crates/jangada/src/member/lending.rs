@@ -24,6 +24,10 @@ use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
 use crate::machine::snapshot::SnapshotSupport;
 
+/// After how many election timeouts a lent state machine counts as blocked. By then, a leader that
+/// had crashed would have been replaced.
+const BLOCKED_TIMEOUTS: u64 = 2;
+
 /// Work that runs on the worker, and returns what the member then does with the result.
 type Task<M> = Box<dyn FnOnce(&mut Applier<M>) -> Completion<M> + Send>;
 
@@ -93,6 +97,8 @@ enum Location<M: StateMachine> {
 
 /// What the applier reported at the moment at which it was lent.
 struct Summary {
+    /// That moment, in monotonic microseconds.
+    since_us: u64,
     state: AppliedState,
     hashes: RecentHashes,
     durable_index: Index,
@@ -238,6 +244,12 @@ impl<M: StateMachine> Member<M> {
         self.applier.has_worker = true;
     }
 
+    /// Whether the state machine has been away for [`BLOCKED_TIMEOUTS`].
+    pub(super) fn is_blocked(&self) -> bool {
+        let Location::Lent(Summary { since_us, .. }) = self.applier.location else { return false };
+        (self.now.monotonic_us - since_us) / BLOCKED_TIMEOUTS >= self.options.election_timeout_us
+    }
+
     /// Gives the state machine away if there is work for it, or if `queries` that are
     /// [ready](super::Effect::ReadReady) wait for it. `None` without [`Member::use_worker`], and
     /// while it is lent.
@@ -253,6 +265,7 @@ impl<M: StateMachine> Member<M> {
             return None;
         }
         let summary = Location::Lent(Summary {
+            since_us: self.now.monotonic_us,
             state: applier.state().clone(),
             hashes: applier.take_hashes(),
             durable_index: applier.durable_index(),

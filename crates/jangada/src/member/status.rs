@@ -97,6 +97,8 @@ pub struct Status {
     pub quarantine: Option<Quarantine>,
     /// On the leader: where the members' states differ and none has a majority.
     pub hashes_differ: Option<Index>,
+    /// Whether one call of the state machine has lasted for two election timeouts.
+    pub is_blocked: bool,
 }
 
 impl Status {
@@ -153,6 +155,7 @@ impl<M: StateMachine> Member<M> {
             log_stalled_us: self.disk.stalled_us(),
             quarantine: self.hashes.quarantine(),
             hashes_differ: self.hashes.split(),
+            is_blocked: self.is_blocked(),
         }
     }
 }

@@ -23,6 +23,8 @@ const PAYLOAD_VERSION: u16 = 1;
 #[derive(Debug)]
 pub(super) struct Levels {
     pub(super) own: u16,
+    /// The group rises no higher, even if all its members support more.
+    pub(super) ceiling: u16,
     /// What each peer reported in its last handshake.
     peers: BTreeMap<NodeId, u16>,
     /// The term and level of the last proposal, so that it is not repeated in each step.
@@ -31,7 +33,7 @@ pub(super) struct Levels {
 
 impl Levels {
     pub(super) fn new(own: u16) -> Levels {
-        Levels { own, peers: BTreeMap::new(), proposed: (Term(0), 0) }
+        Levels { own, ceiling: own, peers: BTreeMap::new(), proposed: (Term(0), 0) }
     }
 
     /// Records the level of a hosted peer. One member for each host bounds the map.
@@ -66,7 +68,8 @@ impl<M: StateMachine> Member<M> {
             false => self.levels.peers.get(&id).copied().unwrap_or(0),
         };
         let supported = members_of(configuration).map(supported).map(Versions::decode);
-        let common = supported.reduce(Versions::common).map_or(0, Versions::encode);
+        let common =
+            supported.fold(Versions::decode(self.levels.ceiling), Versions::common).encode();
         let wanted = (self.raft.term(), common);
         if supports(cluster, common) || self.levels.proposed == wanted {
             return;

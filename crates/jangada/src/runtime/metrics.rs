@@ -148,6 +148,10 @@ pub struct Metrics {
     pub snapshots_installed: u64,
     /// Whether its state differs from the majority's, so that it serves no requests.
     pub quarantined: bool,
+    /// On the leader: whether the members' states differ, and no majority agrees on one.
+    pub diverged: bool,
+    /// Whether one call of the state machine has lasted for two election timeouts.
+    pub blocked: bool,
     /// Each peer's counters, about a second old.
     pub peers: Vec<PeerStats>,
     /// The members of hosted groups on this host.
@@ -156,6 +160,14 @@ pub struct Metrics {
     pub hosted_leaders: u64,
     /// How many of them have failed, and serve nothing until the host starts again.
     pub hosted_failed: u64,
+    /// How many of them are quarantined.
+    pub hosted_quarantined: u64,
+    /// How many of them are in groups in which no majority agrees on the state.
+    pub hosted_diverged: u64,
+    /// How many of them have a blocked state machine.
+    pub hosted_blocked: u64,
+    /// How many of them are in groups of which no majority is connected.
+    pub hosted_without_quorum: u64,
     /// The threads that run state machines and other work that may block.
     pub workers: usize,
 }
@@ -185,10 +197,16 @@ impl Metrics {
             snapshots_sent: status.snapshots_sent,
             snapshots_installed: status.snapshots_installed,
             quarantined: status.quarantine.is_some(),
+            diverged: status.hashes_differ.is_some(),
+            blocked: status.is_blocked,
             peers: counters.peers(),
             hosted_members: hosted.members,
             hosted_leaders: hosted.leaders,
             hosted_failed: hosted.failed,
+            hosted_quarantined: hosted.quarantined,
+            hosted_diverged: hosted.diverged,
+            hosted_blocked: hosted.blocked,
+            hosted_without_quorum: hosted.without_quorum,
             workers: counters.workers.as_ref().map_or(0, Workers::count),
         }
     }
@@ -234,9 +252,15 @@ impl Display for Prometheus<'_> {
             ("hosted_members", "Members of hosted groups.", all.hosted_members),
             ("hosted_leaders", "Hosted members that lead.", all.hosted_leaders),
             ("hosted_failed", "Hosted members that have failed.", all.hosted_failed),
+            ("hosted_quarantined", "Quarantined hosted members.", all.hosted_quarantined),
+            ("hosted_diverged", "Members of diverged groups.", all.hosted_diverged),
+            ("hosted_blocked", "Blocked hosted members.", all.hosted_blocked),
+            ("hosted_without_quorum", "Members without a quorum.", all.hosted_without_quorum),
             ("workers", "Threads for work that may block.", all.workers as u64),
             ("snapshots_sent_total", "Snapshots sent completely.", all.snapshots_sent),
             ("snapshots_installed_total", "Snapshots installed.", all.snapshots_installed),
+            ("diverged", "Whether no majority agrees on the state.", all.diverged.into()),
+            ("blocked", "Whether the state machine is blocked.", all.blocked.into()),
             (
                 "quarantined",
                 "Whether the state differs from the majority's.",

@@ -13,7 +13,7 @@
 //! The root group's jobs are *urgent*: they never wait for another job. A member has one job for
 //! its state machine at most, so they need no more threads than a thread for each member would.
 //!
-//! Invariant: while jobs wait, a worker is being woken or watches, unless [`WORKERS_MAX`] jobs run.
+//! Invariant: while jobs wait, a worker is being woken or watches, unless [`THREADS_MAX`] jobs run.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -28,9 +28,16 @@ use crate::driver::job::Job;
 use crate::handle::lock;
 use crate::member::GroupId;
 
-/// Limits the jobs that run at once, apart from urgent ones. If this many are blocked, the cause is
-/// usually a disk that they share, which more threads would not help.
+/// Limits the jobs that run at once, apart from urgent and stuck ones. If this many are slow, the
+/// cause is usually a disk that they share, which more threads would not help.
 const WORKERS_MAX: usize = 64;
+
+/// A job that has taken this long may never end, and leaves its place among the workers to another.
+const STUCK_AFTER: Duration = Duration::from_secs(1);
+
+/// Limits the running jobs, stuck ones included. It leaves most of a service's usual limit of 4,915
+/// tasks to the application.
+const THREADS_MAX: usize = 1024;
 
 /// A job that has taken this long counts as blocked. It is far longer than a usual batch, and a
 /// small part of a heartbeat interval.
@@ -206,7 +213,8 @@ impl Workers {
                 return;
             }
             state = match watch {
-                Some(wait) => self.watch(state, wait),
+                // A job that ends meanwhile may shorten the wait, and wakes nobody.
+                Some(wait) => self.watch(state, wait.min(BLOCKED_AFTER)),
                 None => self.sleep(state, (!is_last).then_some(idle_left), End::Last),
             };
         }
@@ -283,11 +291,14 @@ impl State {
         if !self.urgent.is_empty() {
             return Some(Duration::ZERO);
         }
-        if self.ordinary.is_empty() || self.running.len() >= WORKERS_MAX {
+        if self.ordinary.is_empty() || self.running.len() >= THREADS_MAX {
             return None;
         }
         let newest = self.running.last().filter(|_| self.running.len() >= self.cores);
-        Some(newest.map_or(Duration::ZERO, |began| BLOCKED_AFTER.saturating_sub(began.elapsed())))
+        let blocked_in = newest.map(|began| BLOCKED_AFTER.saturating_sub(began.elapsed()));
+        let in_the_way = self.running.iter().nth_back(WORKERS_MAX - 1);
+        let stuck_in = in_the_way.map(|began| STUCK_AFTER.saturating_sub(began.elapsed()));
+        Some(blocked_in.max(stuck_in).unwrap_or_default())
     }
 }
 

@@ -82,7 +82,8 @@ fn a_job_waits_while_all_cores_are_busy_and_one_job_is_not_blocked() {
         (vec![old, young], Some(BLOCKED_AFTER)),
         (vec![old, old, young], Some(BLOCKED_AFTER)),
         (vec![old, old], Some(Duration::ZERO)),
-        (vec![old; WORKERS_MAX], None),
+        (vec![young; WORKERS_MAX], Some(STUCK_AFTER)),
+        (vec![old; THREADS_MAX], None),
     ] {
         state.running = running;
         assert_eq!(state.next_start(), wait, "{:?}", state.running);
@@ -90,20 +91,27 @@ fn a_job_waits_while_all_cores_are_busy_and_one_job_is_not_blocked() {
 }
 
 #[test]
-fn only_jobs_of_the_root_group_exceed_the_limit_of_workers() {
+fn jobs_that_never_end_leave_their_places_to_others() {
     let (pool, workers) = started(WORKERS_MAX);
-    let mut jobs: Vec<_> = (0..=WORKERS_MAX).map(|_| Blocked::submit(&workers, HOSTED)).collect();
-    let excess = jobs.pop().expect("one more than the limit");
+    let jobs: Vec<_> = (0..WORKERS_MAX + 7).map(|_| Blocked::submit(&workers, HOSTED)).collect();
     jobs.iter().for_each(Blocked::until_it_runs);
-    let root = Blocked::submit(&workers, GroupId::ROOT);
-    root.until_it_runs();
-    assert_eq!(workers.count(), WORKERS_MAX + 1);
-    drop(root);
-    Blocked::submit(&workers, GroupId::ROOT).until_it_runs();
+    drop(jobs);
+    assert!(pool.join().is_ok());
+}
+
+#[test]
+fn only_jobs_of_the_root_group_exceed_the_limit_of_threads() {
+    let (pool, workers) = started(1);
+    workers.lock().running = vec![Instant::now(); THREADS_MAX - 1];
+    let [last, excess] = [(); 2].map(|()| Blocked::submit(&workers, HOSTED));
+    last.until_it_runs();
+    for _ in 0..2 {
+        Blocked::submit(&workers, GroupId::ROOT).until_it_runs();
+    }
     assert!(excess.began.try_recv().is_err(), "the root's worker takes no other job");
-    jobs.pop();
+    drop(last);
     excess.until_it_runs();
-    drop((jobs, excess));
+    drop(excess);
     assert!(pool.join().is_ok());
 }
 

@@ -283,7 +283,7 @@ impl<S: Replicated> Handle<S> {
     ///
     /// # Errors
     /// If the member is unknown or the last voter, or if too few of the other voters run to form a
-    /// majority: see [`MemberError`].
+    /// majority, or if hosted groups still need it: see [`MemberError`].
     ///
     /// # Cancel safety
     /// Dropping the future cancels the removal only while the removal waits for a joining member.

@@ -44,6 +44,10 @@ pub struct Status {
     pub snapshots_installed: u64,
     /// Whether the member refuses requests, because its state differs from the majority's.
     pub is_quarantined: bool,
+    /// On the leader: whether the members' states differ, and no majority agrees on one.
+    pub is_diverged: bool,
+    /// Whether one call of the state machine has lasted for two election timeouts.
+    pub is_blocked: bool,
     /// Whether the disk of the member's log is short of space.
     pub is_disk_full: bool,
 }
@@ -66,6 +70,8 @@ impl Status {
             snapshots_sent: status.snapshots_sent,
             snapshots_installed: status.snapshots_installed,
             is_quarantined: status.quarantine.is_some(),
+            is_diverged: status.hashes_differ.is_some(),
+            is_blocked: status.is_blocked,
             is_disk_full: status.log_full,
         }
     }

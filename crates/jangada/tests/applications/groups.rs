@@ -10,7 +10,7 @@ use jangada::driver::generation_of;
 use jangada::replica::Step;
 use jangada::{
     ChangeError, ConfigBuilder, Durable, GroupError, GroupId, GroupState, Groups, Handle,
-    HostProblem, MemberError, Node, NodeId, ProposeError, Session, TransferError, raw,
+    HostProblem, MemberError, Node, NodeId, ProposeError, Session, TransferError, Trouble, raw,
 };
 
 use crate::applications::machines::{Cluster, OnDisk, Sum, Summing, until};
@@ -419,7 +419,7 @@ fn start_broken(builder: ConfigBuilder) -> Host<OnDisk> {
 }
 
 #[test]
-fn a_move_that_waits_excludes_a_split_and_is_replaced_or_withdrawn() {
+fn a_move_whose_new_member_fails_is_withdrawn_whichever_host_has_asked() {
     let cluster = Cluster::new();
     let hosts = start_all::<OnDisk>(&cluster, 2);
     let broken = start_broken(builder(&cluster, 3));
@@ -427,6 +427,27 @@ fn a_move_that_waits_excludes_a_split_and_is_replaced_or_withdrawn() {
     let GroupError::Failed { group, reason } = error else { panic!("{error}") };
     assert!(reason.contains("no disk"), "{reason}");
     broken.await_error(group, &GroupError::Deleted(group));
+
+    let group = hosts[0].create(&[1, 2]);
+    for host in &hosts {
+        let problem = HostProblem::MemberFailed;
+        let withdrawn = GroupError::Withdrawn { group, host: NodeId(3), problem };
+        assert_eq!(host.set_hosts(group, &[1, 2, 3]), Err(withdrawn));
+    }
+}
+
+#[test]
+fn a_move_that_waits_excludes_a_split_and_is_replaced_or_withdrawn() {
+    let cluster = Cluster::new();
+    let hosts = start_all::<OnDisk>(&cluster, 2);
+    let gate = Arc::new(Mutex::new(()));
+    let waits = gate.clone();
+    let open = move |_: GroupId, directory: &Path| {
+        drop(waits.lock());
+        OnDisk::at(directory)
+    };
+    let slow = Host::<OnDisk>::start_with(builder(&cluster, 3), Box::new(open));
+    let _closed = gate.lock().unwrap();
 
     let (host, id) = (&hosts[0], hosts[0].create(&[1, 2]));
     assert_eq!(host.add(id, 1), 1);
@@ -446,7 +467,7 @@ fn a_move_that_waits_excludes_a_split_and_is_replaced_or_withdrawn() {
     let moving = host.groups.set_hosts(id, &ids(&[1, 3]));
     let creating = host.groups.create(&ids(&[1, 3]));
     await_joining(2);
-    drop(broken);
+    slow.node.handle().raw().stop();
     let (three, problem) = (NodeId(3), HostProblem::Down);
     assert_eq!(moving.wait(), Err(GroupError::Withdrawn { group: id, host: three, problem }));
     let error = creating.wait().unwrap_err();
@@ -507,15 +528,16 @@ fn blocked_state_machines_delay_no_other_group() {
     let id = host.create(&[1]);
     fast.store(id.0, Ordering::Relaxed);
 
-    // More than a small machine has workers at first.
-    let slow = [(); 5].map(|()| host.create(&[1]));
+    // More than a host has workers for jobs that are merely slow.
+    let slow = [(); 70].map(|()| host.create(&[1]));
     let closed = gate.lock().unwrap();
     let blocked = slow.map(|id| host.handle(id).propose(command(1)));
     assert_eq!(has_entered.iter().take(slow.len()).count(), slow.len());
     assert_eq!(host.add(id, 2), 2);
     assert_eq!(host.node.handle().propose(command(3)).wait(), Ok(3));
+    until("the metric", || (host.node.metrics().hosted_blocked == 70).then_some(()));
     drop(closed);
-    assert_eq!(blocked.map(|proposed| proposed.wait()), [Ok(1); 5]);
+    assert_eq!(blocked.map(|proposed| proposed.wait()), [Ok(1); 70]);
 }
 
 #[test]
@@ -536,6 +558,10 @@ fn a_panic_fails_only_its_member_which_can_then_be_moved_away() {
     });
     assert!(reason.contains("poison"), "{reason}");
     assert_eq!(third.groups.get(id).err(), Some(GroupError::Failed { group: id, reason }));
+    until("the report to the others", || {
+        (hosts[1].groups.status(id).unwrap().troubles == [(NodeId(3), Trouble::Failed)])
+            .then_some(())
+    });
     assert_eq!((third.add(other, 2), hosts[1].add(id, 1)), (2, 2));
     assert!(!third.node.handle().is_stopped());
 
@@ -673,4 +699,60 @@ fn idle_groups_do_not_keep_the_log_from_being_purged() {
     let host = start();
     assert_eq!(idle.map(|id| host.sum(id)), [1; 16]);
     assert_eq!(host.sum(busy), 16 * 16 * (16 << 10));
+}
+
+#[test]
+fn members_whose_states_differ_say_so_in_their_statuses_and_metrics() {
+    let cluster = Cluster::new();
+    let start = |id| {
+        Host::<InMemory>::start_with(
+            builder(&cluster, id),
+            Box::new(move |_, _| Sum { sum: 0, error: id }),
+        )
+    };
+    let hosts = [1, 2, 3].map(start);
+    let id = hosts[0].create(&[1, 2, 3]);
+    for host in &hosts {
+        until("the verdict", || {
+            host.add(id, 1);
+            let is_counted = host.node.metrics().hosted_diverged == 1;
+            (is_counted && host.groups.status(id).unwrap().state == GroupState::Diverged)
+                .then_some(())
+        });
+    }
+}
+
+#[test]
+fn a_host_is_not_removed_while_a_group_needs_it() {
+    let cluster = Cluster::of(5);
+    let mut hosts = start_all::<InMemory>(&cluster, 5);
+    let id = hosts[2].create(&[3, 4, 5]);
+    let (root, host) = (hosts[0].node.handle().clone(), NodeId(5));
+    assert_eq!(root.remove_member(host).wait(), Err(MemberError::HasGroups { host, groups: 1 }));
+
+    hosts.truncate(3);
+    until("the lost quorum", || (hosts[2].node.metrics().hosted_without_quorum == 1).then_some(()));
+    assert_eq!(
+        root.remove_member(host).wait(),
+        Err(MemberError::GroupWithoutQuorum { on: NodeId(3) })
+    );
+    hosts.push(Host::start(builder(&cluster, 4)));
+    assert_eq!(hosts[2].add(id, 1), 1);
+    assert_eq!(root.remove_member(host).wait(), Ok(()));
+}
+
+#[test]
+fn a_host_without_groups_holds_no_version_back_but_an_old_one_refuses_a_newer_backup() {
+    let (cluster, folder) = (Cluster::of(2), tempfile::tempdir().unwrap());
+    let (new, _plain) = (Host::<Sum<2>>::start(builder(&cluster, 1)), cluster.start::<InMemory>(2));
+    let (handle, path) = (new.handle(new.create(&[1])), folder.path().join("backup"));
+    until("the new version", || (handle.command_version() == 2).then_some(()));
+    handle.backup(File::create(&path).unwrap()).wait().unwrap();
+
+    let cluster = Cluster::of(2);
+    let new = Host::<Sum<2>>::start(builder(&cluster, 1));
+    let old = Host::<InMemory>::start(builder(&cluster, 2));
+    assert_eq!(old.add(new.create(&[1, 2]), 1), 1);
+    let refused = new.groups.restore(File::open(&path).unwrap(), &ids(&[1])).wait();
+    assert_eq!(refused, Err(GroupError::Host { host: NodeId(2), problem: HostProblem::Outdated }));
 }

@@ -225,7 +225,7 @@ fn decode_body(
             return Ok(PeerMessage::LeadershipClaim { term, priority, applied });
         }
         kind::CLAIM_DECLINED => return Ok(PeerMessage::ClaimDeclined { term: fields.term()? }),
-        kind::HOST_STATE..=kind::HOST_DELETED => {
+        kind::HOST_STATE..=kind::HOST_TROUBLED => {
             return Ok(PeerMessage::Host(host::decode(kind, fields)?));
         }
         other => return Err(DecodeError::Kind(other)),

@@ -119,6 +119,7 @@ mod kind {
     pub(super) const HOST_PRESENT: u8 = 37;
     pub(super) const HOST_REMOVED: u8 = 38;
     pub(super) const HOST_DELETED: u8 = 39;
+    pub(super) const HOST_TROUBLED: u8 = 40;
 }
 
 /// The payloads of a message, in the order in which they follow the fixed part.

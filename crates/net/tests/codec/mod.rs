@@ -279,7 +279,7 @@ proptest! {
 
     #[test]
     fn random_fixed_parts_do_not_panic(
-        kind in 0..41_u8,
+        kind in 0..42_u8,
         fixed in prop::collection::vec(any::<u8>(), 0..200),
         payload in prop::collection::vec(any::<u8>(), 0..200),
     ) {

@@ -19,6 +19,7 @@ use super::observer::{Observer, running};
 use super::{Backup, GroupError, GroupOperation, HostProblem, Outcome};
 use crate::host::MemberState;
 use crate::host::goal::GoalContext;
+use crate::machine::versions::supports;
 use crate::member::GroupId;
 
 /// The operations `create` and `restore`.
@@ -68,8 +69,10 @@ impl GroupOperation for Create {
                     }
                     Phase::Founding
                 }
-                Phase::Founding => match ready!(running(group, context)) {
-                    Ok(_) => {
+                Phase::Founding => match ready!(running(group, context))
+                    .and_then(|status| check_level(status.applied_state.version, context))
+                {
+                    Ok(()) => {
                         let moving = Move::new(Observer::of_founder(group), self.hosts.clone());
                         Phase::Moving(Box::new(moving))
                     }
@@ -113,9 +116,24 @@ fn check_hosts(
     let shared = context.shared();
     let checked = match shared.is_full() {
         true => Err((shared.host_id(), HostProblem::Full)),
-        false => ready!(timer.check_hosts(&shared.hosts(), hosts, context.now_us())),
+        false => ready!(timer.check_hosts(
+            &shared.hosts(),
+            hosts,
+            context.founder_level(),
+            context.now_us()
+        )),
     };
     Poll::Ready(checked.map_err(|(host, problem)| GroupError::Host { host, problem }))
+}
+
+/// Refuses a backup that would raise the cluster above what one of its hosts supports.
+fn check_level(level: u16, context: &GoalContext<'_>) -> Result<(), GroupError> {
+    let is_new = !supports(context.founder_level(), level);
+    let mut rows = context.shared().hosts().into_iter();
+    match rows.find(|row| is_new && row.state.is_some_and(|state| !supports(state.level, level))) {
+        Some(row) => Err(GroupError::Host { host: row.id, problem: HostProblem::Outdated }),
+        None => Ok(()),
+    }
 }
 
 /// Removes the founder and marks its group as deleted. Returns the phase that then reports `error`.

@@ -35,6 +35,12 @@ pub enum GroupError {
         /// A description of the failure.
         reason: String,
     },
+    /// The state machine on this host is [blocked](crate::GroupState::Blocked).
+    #[error(
+        "the state machine of group {0} is blocked on this host; nothing was changed, ask another \
+         host of the group"
+    )]
+    Blocked(GroupId),
     /// The root group was named where only a hosted group will do.
     #[error("the root group is no hosted group; nothing was changed, use `Node::handle` for it")]
     Root,
@@ -169,6 +175,7 @@ impl GroupError {
             }
             Self::NotHere(_)
             | Self::Opening(_)
+            | Self::Blocked(_)
             | Self::Failed { .. }
             | Self::NoQuorum(_)
             | Self::NoLeader(_)
@@ -202,6 +209,12 @@ pub enum HostProblem {
     /// The host was started without groups.
     #[error("runs no groups")]
     NoGroups,
+    /// The host's program does not support the versions that the group has reached.
+    #[error("runs a program that is too old for the group")]
+    Outdated,
+    /// The host's new member has stopped with an error.
+    #[error("has started a member that has failed")]
+    MemberFailed,
     /// The host is running, but its member has not responded for a long time, or has not caught up
     /// within an hour.
     #[error("does not catch up")]
@@ -215,7 +228,10 @@ impl HostProblem {
             HostProblem::Down => "start it or choose another host",
             HostProblem::Full => "free some space or choose another host",
             HostProblem::NoGroups => "start it with `Node::start_with_groups`",
-            HostProblem::Stuck => "look for the reason in its log, or choose another host",
+            HostProblem::Outdated => "upgrade it",
+            HostProblem::Stuck | HostProblem::MemberFailed => {
+                "look for the reason in its log, or choose another host"
+            }
         }
     }
 }

@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jangada_net::Trouble;
 use jangada_raft::{Index, NodeId, VOTERS_MAX};
 use tokio::sync::watch;
 
@@ -231,15 +232,29 @@ fn list(host: &SharedHost) -> Vec<GroupStatus> {
 fn status_of(row: &Row) -> Option<GroupStatus> {
     let state = match &row.state {
         MemberState::Opening => GroupState::Opening,
-        MemberState::Running => GroupState::Running,
+        MemberState::Running => match row.health.shown() {
+            Some(Trouble::Quarantined) => GroupState::Quarantined,
+            Some(Trouble::Diverged) => GroupState::Diverged,
+            Some(Trouble::Blocked) => GroupState::Blocked,
+            Some(Trouble::Failed) | None => GroupState::Running,
+        },
         MemberState::Failed(reason) => GroupState::Failed(reason.to_string()),
         MemberState::Closing | MemberState::Removed | MemberState::Deleted => return None,
     };
     let id = row.place.group;
+    let troubles = row.health.by_host(row.place.member);
     let Some(status) = row.handle.as_ref().map(|handle| handle.status()) else {
         let hosts = Vec::new();
         let joining = Vec::new();
-        return Some(GroupStatus { id, state, hosts, joining, leader: None, applied: Index(0) });
+        return Some(GroupStatus {
+            id,
+            state,
+            hosts,
+            joining,
+            leader: None,
+            applied: Index(0),
+            troubles,
+        });
     };
     let configuration = status.applied_state.membership.configuration();
     Some(GroupStatus {
@@ -249,6 +264,7 @@ fn status_of(row: &Row) -> Option<GroupStatus> {
         joining: hosts_of(&configuration.learners),
         leader: status.soft_state.leader.map(host_of),
         applied: status.applied_state.applied.index,
+        troubles,
     })
 }
 

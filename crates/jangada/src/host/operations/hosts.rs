@@ -6,20 +6,22 @@ use jangada_raft::NodeId;
 
 use super::HostProblem;
 use crate::host::shared::HostRow;
+use crate::machine::versions::supports;
 
 /// How long a host must seem unfit before an operation fails because of it. This is long enough for
 /// a host that has just started or joined to connect and to send its report, which it does at least
 /// once a second.
 pub(super) const GRACE_PERIOD_US: u64 = 3_000_000;
 
-/// Why `host` cannot take a new member at present.
-pub(super) fn problem(rows: &[HostRow], host: NodeId) -> Option<HostProblem> {
+/// Why `host` cannot take a new member at present, of a group with these encoded versions.
+pub(super) fn problem(rows: &[HostRow], host: NodeId, level: u16) -> Option<HostProblem> {
     let Some(row) = rows.iter().find(|row| row.id == host) else {
         return Some(HostProblem::Unknown);
     };
     match &row.state {
         _ if !row.is_up => Some(HostProblem::Down),
         None => Some(HostProblem::NoGroups),
+        Some(state) if !supports(state.level, level) => Some(HostProblem::Outdated),
         Some(state) => state.is_full.then_some(HostProblem::Full),
     }
 }
@@ -48,21 +50,21 @@ impl ProblemTimer {
 
     /// Checks that all `hosts` can take a new member. Returns `Pending` while some host has been
     /// unfit for less than [`GRACE_PERIOD_US`], and the host with its problem after that. A full
-    /// host is reported at once, because the host has said so itself.
+    /// or outdated host is reported at once, because the host has said so itself.
     pub(super) fn check_hosts(
         &mut self,
         rows: &[HostRow],
         hosts: &[NodeId],
+        level: u16,
         now_us: u64,
     ) -> Poll<Result<(), (NodeId, HostProblem)>> {
-        let unfit = hosts.iter().filter_map(|host| Some((*host, problem(rows, *host)?)));
-        let unfit = unfit.min_by_key(|(_, problem)| *problem != HostProblem::Full);
+        let unfit = hosts.iter().filter_map(|host| Some((*host, problem(rows, *host, level)?)));
+        let is_certain = |problem| matches!(problem, HostProblem::Full | HostProblem::Outdated);
+        let unfit = unfit.min_by_key(|(_, problem)| !is_certain(*problem));
         let lasts = self.lasts(unfit.is_some(), now_us, GRACE_PERIOD_US);
         match unfit {
             None => Poll::Ready(Ok(())),
-            Some(unfit @ (_, problem)) if lasts || problem == HostProblem::Full => {
-                Poll::Ready(Err(unfit))
-            }
+            Some(unfit @ (_, problem)) if lasts || is_certain(problem) => Poll::Ready(Err(unfit)),
             Some(_) => Poll::Pending,
         }
     }
@@ -75,14 +77,14 @@ mod tests {
     use super::*;
 
     fn row(id: u64, is_up: bool, is_full: bool) -> HostRow {
-        let state = Some(HostState { level: 1, is_full, members: 0, leaders: 0 });
-        HostRow { id: NodeId(id), is_up, state }
+        let state = Some(HostState { level: 1, is_full, ..HostState::default() });
+        HostRow { id: NodeId(id), is_up, state, lacks_groups: false }
     }
 
     #[test]
     fn a_full_host_is_refused_at_once_even_behind_one_that_is_down() {
         let rows = [row(1, false, false), row(2, true, true)];
-        let checked = ProblemTimer::default().check_hosts(&rows, &[NodeId(1), NodeId(2)], 0);
+        let checked = ProblemTimer::default().check_hosts(&rows, &[NodeId(1), NodeId(2)], 1, 0);
         assert_eq!(checked, Poll::Ready(Err((NodeId(2), HostProblem::Full))));
     }
 
@@ -90,7 +92,7 @@ mod tests {
     fn a_host_is_refused_only_if_it_stays_down() {
         let mut timer = ProblemTimer::default();
         let mut check =
-            |is_up, now_us| timer.check_hosts(&[row(1, is_up, false)], &[NodeId(1)], now_us);
+            |is_up, now_us| timer.check_hosts(&[row(1, is_up, false)], &[NodeId(1)], 1, now_us);
         assert_eq!(check(false, 0), Poll::Pending);
         assert_eq!(check(true, GRACE_PERIOD_US - 1), Poll::Ready(Ok(())));
         assert_eq!(check(false, GRACE_PERIOD_US), Poll::Pending);

@@ -22,7 +22,7 @@
 
 use std::task::{Poll, ready};
 
-use jangada_net::ConfigurationTag;
+use jangada_net::{ConfigurationTag, Trouble};
 use jangada_raft::{CatchUp, Configuration, Index, MemberChange, NodeId, RoleKind};
 
 use super::hosts::{GRACE_PERIOD_US, ProblemTimer, is_majority_up};
@@ -30,7 +30,7 @@ use super::observer::{Observer, slow_wait_us};
 use super::{GroupError, GroupOperation, HostProblem, Outcome, take_answer};
 use crate::handle::admin::ResponseFuture;
 use crate::host::goal::GoalContext;
-use crate::machine::applied_state::{Membership, members_of};
+use crate::machine::applied_state::{AppliedState, Membership, members_of};
 use crate::member::{ChangeError, GroupId, Status, host_of, member_id};
 
 /// The pause before a refused request is repeated: about the time that a step of a change takes.
@@ -175,7 +175,7 @@ impl Move {
         if self.is_accepted || !self.may_request(&status, now_us) {
             return Poll::Pending;
         }
-        self.request_change(context, &status.applied_state.membership)
+        self.request_change(context, &status.applied_state)
     }
 
     /// Returns the time since this operation last saw the group's configuration change or the group
@@ -218,17 +218,14 @@ impl Move {
 
     /// Asks the leader for the change, provided that the new hosts can take members and that a
     /// majority of the wanted hosts is up. Fails if either problem persists.
-    fn request_change(
-        &mut self,
-        context: &GoalContext<'_>,
-        membership: &Membership,
-    ) -> Outcome<()> {
+    fn request_change(&mut self, context: &GoalContext<'_>, applied: &AppliedState) -> Outcome<()> {
+        let membership = &applied.membership;
         let rows = context.shared().hosts();
         let now_us = context.now_us();
         let voters = hosts_of(&membership.configuration().voters);
         let mut new = self.wanted.clone();
         new.retain(|host| !voters.contains(host));
-        let checked = ready!(self.unfit_host.check_hosts(&rows, &new, now_us));
+        let checked = ready!(self.unfit_host.check_hosts(&rows, &new, applied.version, now_us));
         checked.map_err(|(host, problem)| GroupError::Host { host, problem })?;
 
         // A configuration is in force as soon as it is appended. If it lacked a running majority,
@@ -259,20 +256,22 @@ impl Move {
         let mut joining = current.pending_voters.clone();
         joining.retain(|member| !current.voters.contains(member));
 
-        // Only the leader knows which members respond. A member whose state machine has failed is
+        // Only the leader knows which members respond. A member that is still being opened is
         // silent although its host is up.
         let leads = status.soft_state.role == RoleKind::Leader;
         let silent = joining.iter().find(|member| leads && !status.connected.contains_key(member));
         let is_stuck = self.silent_member.lasts(silent.is_some(), now_us, slow_wait_us(context))
             || waited_us >= CATCH_UP_US_MAX;
-        let checked = self.unfit_host.check_hosts(&rows, &hosts_of(&joining), now_us);
-        let (host, problem) = match (checked, silent.or(joining.first())) {
-            (Poll::Ready(Err(unfit)), _) => unfit,
-            (_, Some(member)) if is_stuck => (host_of(*member), HostProblem::Stuck),
+        let level = status.applied_state.version;
+        let checked = self.unfit_host.check_hosts(&rows, &hosts_of(&joining), level, now_us);
+        let failed = joining.iter().find(|id| context.trouble_of(**id) == Some(Trouble::Failed));
+        let (host, problem) = match (checked, failed, silent.or(joining.first())) {
+            (Poll::Ready(Err(unfit)), ..) => unfit,
+            (_, Some(member), _) => (host_of(*member), HostProblem::MemberFailed),
+            (.., Some(member)) if is_stuck => (host_of(*member), HostProblem::Stuck),
             _ => return Poll::Pending,
         };
 
-        // The leader may have promoted some of the new members. They stay if the group needs them.
         let voters = hosts_of(&current.voters);
         // The leader may have promoted some of the new members already. The group returns to its
         // former hosts only if they all still vote and a majority of them is up, and otherwise

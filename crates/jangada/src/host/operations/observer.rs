@@ -89,7 +89,9 @@ impl Observer {
             // If the member has stopped, a later poll finds the reason in the member's state.
             None | Some(Err(ReadError::Stopped)) => Poll::Pending,
             Some(Err(ReadError::NoLeader | ReadError::Lagging)) => {
-                Poll::Ready(Err(GroupError::NoLeader(group)))
+                let is_blocked = context.handle().is_some_and(|handle| handle.status().is_blocked);
+                let error = if is_blocked { GroupError::Blocked } else { GroupError::NoLeader };
+                Poll::Ready(Err(error(group)))
             }
             Some(Err(ReadError::Busy)) => Poll::Ready(Err(GroupError::Busy)),
             Some(Err(error @ ReadError::Quarantined)) => {

@@ -1,5 +1,6 @@
 //! The status of groups and hosts, as a host reports it to applications.
 
+use jangada_net::Trouble;
 use jangada_raft::{Index, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +23,9 @@ pub struct GroupStatus {
     pub leader: Option<NodeId>,
     /// The last entry that this member has applied.
     pub applied: Index,
+    /// The hosts that are up but whose members cannot serve, this one included, ordered by ID. The
+    /// list may be a few seconds old.
+    pub troubles: Vec<(NodeId, Trouble)>,
 }
 
 /// Whether the member of a group on this host serves.
@@ -32,6 +36,15 @@ pub enum GroupState {
     Opening,
     /// The member runs, and has a handle.
     Running,
+    /// The member's state differs from that of a majority. Its handle refuses requests until a
+    /// snapshot has replaced the state.
+    Quarantined,
+    /// The members' states differ, and no majority agrees on one. They keep serving, so replies
+    /// depend on the member that is asked.
+    Diverged,
+    /// One call of the state machine has lasted for two election timeouts, or waits for a worker.
+    /// Requests to this member wait for it.
+    Blocked,
     /// The member has stopped with this error. The next start of the host tries to open it again.
     Failed(String),
 }

@@ -7,6 +7,8 @@
 //! Each function returns the timeline and the violation if its run fails. Times are simulated, so
 //! they do not depend on the machine.
 
+mod promises;
+
 use jangada::driver::{generation_of, host_of, member_id};
 use jangada::{GroupError, GroupId, Groups, Index, NodeId, ResponseFuture, Term};
 use jangada_raft::{HardState, Raft};
@@ -19,6 +21,7 @@ use crate::machine::ObservedRange;
 use crate::process::Death;
 use crate::setup::Setup;
 use crate::world::{Stopped, World};
+pub use promises::*;
 
 /// The hosts of a script. The first range is on the first three, and `A` leads it.
 const A: NodeId = NodeId(1);
@@ -380,6 +383,16 @@ impl World {
         Ok(())
     }
 
+    /// Runs a task on a host until it has its output.
+    fn complete<T: 'static>(
+        &mut self,
+        host: NodeId,
+        task: impl Future<Output = T> + 'static,
+    ) -> Result<T, Stopped> {
+        let output = self.begin(host, task);
+        self.wait("an operation", &output)
+    }
+
     /// Carries out an operation on a host. It must succeed.
     fn perform<T: Send + 'static>(
         &mut self,
@@ -387,8 +400,7 @@ impl World {
         operation: impl FnOnce(&Groups<ObservedRange>) -> ResponseFuture<Result<T, GroupError>>,
     ) -> Result<T, Stopped> {
         let operation = operation(&self.servers[host].running().groups);
-        let result = self.begin(host, operation);
-        self.wait("an operation", &result)?.map_err(|error| {
+        self.complete(host, operation)?.map_err(|error| {
             self.checker.fail(None, "the operations of a script succeed", error.to_string())
         })
     }
