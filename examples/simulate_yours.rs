@@ -12,7 +12,7 @@ use jangada_sim::Simulation;
 use serde::{Deserialize, Serialize};
 
 /// Counts deposits. A retried deposit has the same number, and must count only once.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Account {
     balance: usize,
     seen: BTreeSet<u64>,

@@ -379,7 +379,7 @@ fn an_observer_does_not_change_the_trace_hash() {
 
 #[test]
 fn the_recording_of_a_failed_seed_ends_with_its_violation() {
-    #[derive(Default)]
+    #[derive(Debug, Default)]
     struct Nothing;
 
     impl StateMachine for Nothing {

@@ -32,7 +32,7 @@
 //! use jangada::{Context, StateMachine};
 //! use jangada_sim::Simulation;
 //!
-//! #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+//! #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 //! struct Counter(u64);
 //!
 //! impl StateMachine for Counter {

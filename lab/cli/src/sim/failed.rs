@@ -230,6 +230,7 @@ mod tests {
     use jangada::{Context, Snapshot, StateMachine, View};
     use jangada_sim::{Simulation, SweepOptions, sweep};
 
+    #[derive(Debug)]
     struct Nothing;
 
     impl StateMachine for Nothing {

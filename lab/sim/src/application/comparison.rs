@@ -14,6 +14,7 @@ use jangada::replica::{SessionCommand, SessionReply};
 use jangada_entry::Entry;
 use jangada_raft::{Index, LogId, Term};
 
+use crate::application::outline::{Difference, Outline};
 use crate::invariants::Violation;
 
 /// The names of the two invariants that a comparison checks.
@@ -25,10 +26,16 @@ const REPORTED_COMMANDS_MAX: usize = 16;
 
 /// Advice for two copies that differ although nothing has happened to either.
 pub(crate) const NOT_DETERMINISTIC: &str = "Look for a clock, random numbers or iteration over a \
-    hash map.\nIf only the bytes that `view` writes differ, implement `checksum`.";
+    hash map.\nTake the time from `Context::time`.";
+/// Advice for two lists with the same elements.
+const NOT_SORTED: &str = "Only the order differs. If the list comes from a hash map or a hash \
+    set,\nsort it, or use a `BTreeMap` or a `BTreeSet`.";
+/// What is said if only the hashes differ.
+const NOT_PRINTED: &str = "`Debug` shows no field that differs. If only the bytes that `view` \
+    writes differ,\nimplement `checksum`.";
 /// Advice for a copy that differs after it has loaded a snapshot.
 const NOT_SAVED: &str = "Check that a snapshot covers every field of the state, and that loading \
-    it\nkeeps nothing of the earlier state.";
+    it\nkeeps nothing of the earlier state. If a field is only a cache, call `ignore_field`.";
 /// Advice for a copy that has loaded the state of another moment.
 const NOT_CURRENT: &str = "Check that `view` captures every field as it is at the call: not an \
     earlier copy,\nand nothing that later commands still change.";
@@ -43,6 +50,8 @@ pub(crate) struct Comparison {
     words: fn(&[u8]) -> String,
     /// Whole states are compared after the entries whose index is a multiple of this.
     stride: u64,
+    /// The names of the fields that may differ.
+    ignored: Arc<[&'static str]>,
     seen: Arc<Mutex<Seen>>,
 }
 
@@ -50,8 +59,8 @@ pub(crate) struct Comparison {
 struct Seen {
     /// The first result seen for each command.
     results: BTreeMap<(Index, Term), SeenResult>,
-    /// The first state seen after each entry: the copy that had it, and its hash.
-    states: BTreeMap<(Index, Term), (Arc<History>, u64)>,
+    /// The first state seen after each entry: the copy that had it, and what it was.
+    states: BTreeMap<(Index, Term), (Arc<History>, Observed)>,
     /// The entry that has applied each serial number of a session. Later ones only repeat it.
     serials: BTreeMap<(SessionId, u64), Index>,
     /// The commands that a copy is applying. They stay here if it panics.
@@ -62,9 +71,15 @@ struct Seen {
 #[derive(Clone)]
 struct SeenResult {
     copy: Arc<History>,
-    reply: String,
-    /// Replies are compared by this alone, because equal hash maps may print differently.
-    digest: u64,
+    reply: Observed,
+}
+
+/// A reply or a state.
+#[derive(Clone)]
+pub(crate) struct Observed {
+    pub(crate) hash: u64,
+    /// What `Debug` prints; empty for a durable state.
+    pub(crate) text: Arc<str>,
 }
 
 /// Names a copy, and what has happened to it that may explain a difference.
@@ -73,14 +88,54 @@ struct History {
     advice: Option<&'static str>,
 }
 
+/// Names the field that differs within a reply or a state, and says what to look for.
+fn explain(name: &str, difference: Option<&Difference>, advice: &str) -> String {
+    let Some(difference) = difference else { return advice.to_owned() };
+    let advice = if difference.is_only_order { NOT_SORTED } else { advice };
+    format!("{}\n{advice}", difference.describe(name))
+}
+
 /// Keeps a report readable if commands or replies are large.
 fn shortened(text: &str) -> String {
     format!("{:.160}", text.trim_end())
 }
 
 impl Comparison {
-    pub(crate) fn new(words: fn(&[u8]) -> String, stride: u64) -> Comparison {
-        Comparison { words, stride, seen: Arc::default() }
+    pub(crate) fn new(
+        words: fn(&[u8]) -> String,
+        stride: u64,
+        ignored: &[&'static str],
+    ) -> Comparison {
+        Comparison { words, stride, ignored: ignored.into(), seen: Arc::default() }
+    }
+
+    /// Forgets all that was seen.
+    pub(crate) fn reset(&self) {
+        *self.lock() = Seen::default();
+    }
+
+    /// Adds up the hashes of all printed replies and states.
+    pub(crate) fn sum_of_texts(&self, hash: fn(&str) -> u64) -> u64 {
+        let seen = self.lock();
+        let replies = seen.results.values().map(|result| &result.reply);
+        let all = replies.chain(seen.states.values().map(|(_, state)| state));
+        all.map(|observed| hash(&observed.text)).fold(0, u64::wrapping_add)
+    }
+
+    pub(crate) fn last_state(&self) -> Option<Outline> {
+        let (_, state) = self.lock().states.values().next_back()?.clone();
+        Some(Outline::parse(&state.text, &self.ignored))
+    }
+
+    /// Fails if the two differ, with the place if their texts show it.
+    fn compare(&self, first: &Observed, second: &Observed) -> Result<(), Option<Difference>> {
+        let outline = |observed: &Observed| Outline::parse(&observed.text, &self.ignored);
+        let printed =
+            (first.text != second.text).then(|| outline(first).difference(&outline(second)));
+        match printed.flatten() {
+            None if first.hash == second.hash => Ok(()),
+            difference => Err(difference),
+        }
     }
 
     /// Follows a copy that has just been opened.
@@ -175,8 +230,8 @@ impl Tracker {
                 }
                 other => format!("{other:?}"),
             };
-            let (copy, reply) = (self.history.clone(), shortened(&reply));
-            self.compare_result(command, &SeenResult { copy, reply, digest: result.digest });
+            let reply = Observed { hash: result.digest, text: reply.into() };
+            self.compare_result(command, &SeenResult { copy: self.history.clone(), reply });
             if self.recent.len() == REPORTED_COMMANDS_MAX {
                 self.recent.pop_front();
             }
@@ -190,34 +245,46 @@ impl Tracker {
         let mut seen = self.comparison.lock();
         let first = seen.results.entry((index, term)).or_insert_with(|| own.clone()).clone();
         drop(seen);
-        if first.digest == own.digest {
-            return;
-        }
-        let told = |result: &SeenResult| format!("\n  {}: {}", result.copy.name, result.reply);
-        let (command, advice) = (self.comparison.list([command]), self.advice(&first.copy));
+        let Err(difference) = self.comparison.compare(&first.reply, &own.reply) else { return };
+        let told = |result: &SeenResult| {
+            format!("\n  {}: {}", result.copy.name, shortened(&result.reply.text))
+        };
+        let command = self.comparison.list([command]);
+        let advice = explain("reply", difference.as_ref(), self.advice(&first.copy));
         let seen = format!("the replies to {command} are{}{}\n{advice}", told(&first), told(own));
         self.comparison.report(Violation { invariant: SAME_RESULT, seen });
     }
 
     /// Compares the copy's state after the entry `applied` with the first state seen there. `state`
-    /// computes its hash, if it has one.
-    pub(crate) fn compare_state(&mut self, applied: LogId, state: impl FnOnce() -> Option<u64>) {
+    /// observes it, if it can be observed.
+    pub(crate) fn compare_state(
+        &mut self,
+        applied: LogId,
+        state: impl FnOnce() -> Option<Observed>,
+    ) {
         let LogId { index, term } = applied;
         if !index.0.is_multiple_of(self.comparison.stride) {
             return;
         }
         let Some(state) = state() else { return };
-        let own = (self.history.clone(), state);
+        let own = (self.history.clone(), state.clone());
         let (other, expected) =
             self.comparison.lock().states.entry((index, term)).or_insert(own).clone();
-        if state != expected {
+        if let Err(difference) = self.comparison.compare(&expected, &state) {
             let after = match self.recent.is_empty() {
                 true => format!("#{index}"),
                 false => self.comparison.list(&self.recent),
             };
-            let advice = match self.loaded_moment(state) {
+            let advice = match self
+                .loaded_moment(state.hash)
+                .filter(|_| state.hash != expected.hash)
+            {
                 Some(index) => format!("The second has the state after #{index}.\n{NOT_CURRENT}"),
                 None => self.advice(&other).to_owned(),
+            };
+            let advice = match difference {
+                None if !state.text.is_empty() => format!("{NOT_PRINTED}\n{advice}"),
+                difference => explain("state", difference.as_ref(), &advice),
             };
             let (other, own) = (&other.name, &self.history.name);
             let seen = format!(
@@ -234,7 +301,7 @@ impl Tracker {
             return None;
         }
         let seen = self.comparison.lock();
-        seen.states.iter().find(|(_, (_, other))| *other == state).map(|((index, _), _)| *index)
+        seen.states.iter().find(|(_, (_, other))| other.hash == state).map(|((index, _), _)| *index)
     }
 
     pub(crate) fn loaded_snapshot(&mut self) {

@@ -19,7 +19,7 @@ use jangada_entry::Entry;
 use jangada_raft::{Index, LogId};
 
 use crate::application::calls::{CallCounter, STARTS, STATES_COMPARED};
-use crate::application::comparison::{Comparison, NOT_ATOMIC, Tracker};
+use crate::application::comparison::{Comparison, NOT_ATOMIC, Observed, Tracker};
 use crate::application::files::Files;
 use crate::choices::mix;
 use crate::disk::{DirectoryImage, DiskHandle};
@@ -43,8 +43,8 @@ pub(crate) type Observe = Box<dyn Fn(Step) + Send + Sync>;
 
 /// Where the copies of a state machine come from.
 pub(crate) enum Source<S: Replicated> {
-    /// The second field takes a view of the state alone, without the sessions.
-    Memory(Box<Create<S>>, fn(&S) -> View),
+    /// The second field takes a view of the state alone, without the sessions. The third prints it.
+    Memory(Box<Create<S>>, fn(&S) -> View, fn(&S) -> String),
     Durable(Box<Open<S>>),
 }
 
@@ -64,8 +64,9 @@ pub(crate) struct Subject<S: Replicated> {
     replica: Replica<S>,
     pub(crate) tracker: Tracker,
     calls: CallCounter,
-    /// `None` for a durable state machine.
+    /// These two are `None` for a durable state machine.
     view_state: Option<fn(&S) -> View>,
+    print_state: Option<fn(&S) -> String>,
     /// `None` for a state machine in memory.
     files: Option<Arc<Files>>,
     disk: Option<DiskHandle>,
@@ -100,7 +101,7 @@ impl<S: Replicated<Reply: Debug>> Subject<S> {
         calls: &CallCounter,
     ) -> Result<Subject<S>, Violation> {
         let opened = match source {
-            Source::Memory(create, _) => create().map(|replica| (replica, None)),
+            Source::Memory(create, ..) => create().map(|replica| (replica, None)),
             Source::Durable(open) => open_durable(&**open, &start, calls),
         };
         let Start { name, image, disk, .. } = start;
@@ -110,11 +111,12 @@ impl<S: Replicated<Reply: Debug>> Subject<S> {
         })?;
         calls.add(STARTS, 1);
         let (tracker, calls) = (comparison.track(name), calls.clone());
-        let view_state = match source {
-            Source::Memory(_, view) => Some(*view),
-            Source::Durable(_) => None,
+        let (view_state, print_state) = match source {
+            Source::Memory(_, view, print) => (Some(*view), Some(*print)),
+            Source::Durable(_) => (None, None),
         };
-        let mut subject = Subject { replica, tracker, calls, view_state, files, disk, batches: 0 };
+        let mut subject =
+            Subject { replica, tracker, calls, view_state, print_state, files, disk, batches: 0 };
         let applied = subject.recovered_state().applied;
         if image.is_some() {
             let what = format!("restarted with the mark of #{}", applied.index);
@@ -146,7 +148,11 @@ impl<S: Replicated<Reply: Debug>> Subject<S> {
 
     /// Compares the present state, which is that after the entry `applied`, with the other copies.
     pub(crate) fn compare_state(&mut self, applied: LogId) {
-        let state = || state_of(&self.replica, self.view_state, &self.calls);
+        let state = || {
+            let text = self.print_state.map(|print| print(self.replica.machine()));
+            let hash = state_of(&self.replica, self.view_state, &self.calls)?;
+            Some(Observed { hash, text: text.unwrap_or_default().into() })
+        };
         self.tracker.compare_state(applied, state);
     }
 

@@ -20,11 +20,12 @@ use jangada_raft::{Index, LogId, Term};
 
 use crate::application::calls::CallCounter;
 use crate::application::comparison::{Comparison, NOT_DETERMINISTIC};
-use crate::application::subject::{INSTALLABLE, Source, Start, Subject, encode};
+use crate::application::subject::{INSTALLABLE, Source, Start, Subject, describe, encode};
 use crate::choices::Choices;
 use crate::clients::proposers::Generate;
 use crate::disk::DirectoryImage;
 use crate::invariants::Violation;
+use crate::run::real_clock::{self, Trial};
 
 /// How many entries each copy applies.
 const ENTRIES: u64 = 192;
@@ -56,13 +57,13 @@ const BATCHED: &str = "Check that no result depends on where a batch ends.";
 
 /// Compares a first copy with a second one, with one that runs a second of real time later, with
 /// one that has longer batches, with those that crash within a batch, and with one that installs
-/// snapshots.
+/// snapshots. Then looks for uses of the real clock.
 pub(crate) fn check<S: Replicated<Command: Debug, Reply: Debug>>(
     source: &Source<S>,
     generate: &Generate<S>,
     comparison: &Comparison,
 ) -> Result<(), Violation> {
-    let copies = Copies { source, comparison, entries: entries::<S>(generate) };
+    let copies = Copies { source, comparison, entries: entries::<S>(generate, 0, TIME_MS.0) };
     copies.start("a first copy")?.apply(&copies.entries, 1)?;
     copies.start("a second copy")?.apply(&copies.entries, 1)?;
 
@@ -77,14 +78,24 @@ pub(crate) fn check<S: Replicated<Command: Debug, Reply: Debug>>(
     batched.apply(&copies.entries, BATCH_ENTRIES)?;
 
     copies.check_crashes()?;
-    copies.check_snapshots()
+    copies.check_snapshots()?;
+
+    real_clock::check(comparison, &|comparison, Trial { name, seed, start_ms }| {
+        let copies = Copies { source, comparison, entries: entries::<S>(generate, seed, start_ms) };
+        copies.start(name)?.apply(&copies.entries, BATCH_ENTRIES)?;
+        Ok(copies.entries.iter().map(|entry| describe::<S>(entry.payload()) + " ").collect())
+    })
 }
 
 /// The log that all copies apply. A command's number is its index.
-fn entries<S: Replicated<Command: Debug>>(generate: &Generate<S>) -> Vec<Entry> {
-    let mut choices = Choices::of_seed(0);
+fn entries<S: Replicated<Command: Debug>>(
+    generate: &Generate<S>,
+    seed: u64,
+    start_ms: u64,
+) -> Vec<Entry> {
+    let mut choices = Choices::of_seed(seed);
     let log_id = |index| LogId { index: Index(index), term: Term(1) };
-    let time_ms = |index| TIME_MS.0 + index * TIME_MS.1;
+    let time_ms = |index| start_ms + index * TIME_MS.1;
     let entry = |index: u64| {
         let (command, version) = encode::<S>(&generate(&mut choices, index));
         let opened = index - index % SESSION_PERIOD + SESSION_PERIOD - 7;

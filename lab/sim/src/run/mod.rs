@@ -3,6 +3,7 @@
 mod determinism;
 pub mod explore;
 pub mod plan;
+mod real_clock;
 pub mod regression;
 pub mod scenario;
 pub mod seed;

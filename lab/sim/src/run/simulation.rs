@@ -71,14 +71,16 @@ const CALLS: &str = "calls";
 /// A state machine, the commands of its clients, and what must hold. Call [`Simulation::test`] in a
 /// `#[test]`. A simulation is also a [`Scenario`], which [`explore`](crate::explore()) can run.
 ///
-/// Reports show commands and replies by their `Debug`. Replies are compared by their
-/// [`digest`](jangada::digest). States are compared by their `checksum`, or else by their digest if
-/// they are `Serialize`, or else by the bytes that their view writes.
+/// Replies, and states in memory, are compared by what their `Debug` prints, in which the order of
+/// a set or a map does not count. Replies are also compared by their [`digest`](jangada::digest).
+/// States are also compared by their `checksum`, or else by their digest if they are `Serialize`,
+/// or else by the bytes that their view writes.
 pub struct Simulation<S: Replicated> {
     name: &'static str,
     workload: Workload<S>,
     plan: Plan,
     seeds: Range<u64>,
+    ignored: Vec<&'static str>,
     /// The result of checking the state machine alone.
     alone: OnceLock<Result<(), Box<Failure>>>,
 }
@@ -114,10 +116,14 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
         commands: impl Fn(&mut Choices, u64) -> <S as Replicated>::Command + Send + Sync + 'static,
     ) -> Simulation<S>
     where
-        S: StateMachine,
+        S: StateMachine + Debug,
     {
         let create = Box::new(move || machine().into_replica());
-        Simulation::of(name, Source::Memory(create, S::view), commands)
+        Simulation::of(
+            name,
+            Source::Memory(create, S::view, |state| format!("{state:?}")),
+            commands,
+        )
     }
 
     /// Simulates a durable state machine on real files, in temporary directories. `open` is what
@@ -156,6 +162,7 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
             workload: Workload { source, generate, checks: vec![], reads: None, retries: false },
             plan: Plan { faults, duration_us: DURATION_US, ..Plan::default() },
             seeds: SEEDS,
+            ignored: Vec::new(),
             alone: OnceLock::new(),
         }
     }
@@ -184,6 +191,15 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
     ) -> Self {
         self.workload.reads = Some(Check { invariant, holds: Box::new(holds) });
         self
+    }
+
+    /// Lets `Debug` print anything for the fields with this name, in any struct of a state or a
+    /// reply. Use it for a cache that snapshots skip, or a list whose order means nothing. Digests
+    /// and checksums must still be equal.
+    #[must_use]
+    pub fn ignore_field(mut self, name: &'static str) -> Self {
+        self.ignored.push(name);
+        Simulation { alone: OnceLock::new(), ..self }
     }
 
     /// Has every client repeat a command whose outcome is in doubt, without a session, until it
@@ -256,7 +272,7 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
     fn check_alone(&self) -> Result<(), Box<Failure>> {
         let check = || {
             let Workload { source, generate, .. } = &self.workload;
-            let comparison = Comparison::new(describe::<S>, 1);
+            let comparison = Comparison::new(describe::<S>, 1, &self.ignored);
             match caught(|| determinism::check(source, &**generate, &comparison)) {
                 Ok(checked) => checked.map_err(|violation| Box::new(failure_of(&violation))),
                 Err(panic) => {
@@ -318,7 +334,7 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
         world: WorldOptions,
         script: Option<Script>,
     ) -> Result<Held, Box<Failure>> {
-        let comparison = Comparison::new(describe::<S>, STATE_STRIDE);
+        let comparison = Comparison::new(describe::<S>, STATE_STRIDE, &self.ignored);
         let calls = CallCounter::default();
         let application = Run { workload: &self.workload, comparison: &comparison, calls: &calls };
         let mut clients = Proposers::new(application, plan.clients.unwrap_or(CLIENTS), script);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use jangada::{Context, StateMachine};
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Stock(BTreeMap<String, u64>);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

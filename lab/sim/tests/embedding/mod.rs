@@ -3,3 +3,4 @@
 #[rustfmt::skip]
 mod guide;
 mod planted_bugs;
+mod quiet_bugs;

@@ -46,7 +46,7 @@ enum Bug {
 }
 
 /// A queue of tickets for each of 256 desks.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Desks {
     bug: Bug,
     /// The last ticket of each desk, and when it was issued.
@@ -100,6 +100,7 @@ impl StateMachine for Desks {
 }
 
 /// Counts tickets, and writes its own snapshots.
+#[derive(Debug)]
 struct Counter {
     bug: Bug,
     count: Arc<AtomicU64>,
@@ -140,7 +141,7 @@ impl Snapshot for Counter {
 }
 
 /// Correct, although each copy serialises and prints its state and its replies in another order.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Visits(HashMap<u8, u64>);
 
 impl StateMachine for Visits {
@@ -358,12 +359,12 @@ fn ticket(choices: &mut Choices, _: u64) -> Ticket {
 }
 
 fn in_memory(bug: Bug) -> Simulation<Desks> {
-    Simulation::new("desks", move || Desks::new(bug), ticket)
+    Simulation::new("desks", move || Desks::new(bug), ticket).ignore_field("issued_unsaved")
 }
 
 fn counter(bug: Bug) -> Simulation<Counter> {
     let counter = move || Counter { bug, count: Arc::default(), first_view: OnceCell::new() };
-    Simulation::new("counter", counter, ticket)
+    Simulation::new("counter", counter, ticket).ignore_field("first_view")
 }
 
 fn in_journal(bug: Bug) -> Simulation<Journal> {
@@ -375,7 +376,10 @@ fn in_redb(bug: Bug) -> Simulation<Queues> {
 }
 
 #[track_caller]
-fn check<S: Replicated<Command: Debug, Reply: Debug>>(test: &Simulation<S>, expected: &[&str]) {
+pub(super) fn check<S: Replicated<Command: Debug, Reply: Debug>>(
+    test: &Simulation<S>,
+    expected: &[&str],
+) {
     let report = test.try_test().expect_err("the bug is found").to_string();
     println!("{report}");
     for part in expected {
