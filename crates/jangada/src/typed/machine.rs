@@ -41,6 +41,8 @@ pub(crate) const STREAM_BUFFER_BYTES: usize = 64 << 10;
 ///   field. Such a command is refused. Such a state stops the member at its next snapshot, with the
 ///   field in the error, and the log is kept for a corrected build.
 /// - In those same places, serde cannot give a variant of a plain enum its first field.
+/// - `Some(None)` differs from `None`. If a field has a `deserialize_with` that does the same
+///   for JSON, it needs the matching `serialize_with`, or that value is refused.
 /// - Serde encodes a `Vec<u8>` number by number. For large values, `serde_bytes` or `bytes::Bytes`
 ///   is smaller and faster.
 /// - Serde is recursive. A command with more than 256 levels of collections, structs and variants
@@ -216,9 +218,10 @@ impl Context {
 /// - Nothing is applied during the clone, and the clone stays in memory until it is written. A
 ///   large state should therefore be copy-on-write: a persistent collection, or shards in `Arc`s
 ///   that you change with `Arc::make_mut`.
-/// - The state is read back while it is written, to prove that it can be loaded. To save memory,
+/// - The state is read back while it is written, to check that it can be loaded. To save memory,
 ///   large collections then receive only their first elements. If your `Deserialize` objects to
-///   that, it should return an error and not panic. It then gets all of them.
+///   that, it should return an error and not panic. It then gets all of them. An upper limit that
+///   it puts on a large collection is not tested, so enforce that in `apply` too.
 /// - A clone must not change with its original, as one that shares an `Arc<Mutex<_>>` does.
 /// - Loading replaces the whole value, so fields with `#[serde(skip)]` return to their defaults. If
 ///   the state holds a channel or a setting of this process, implement the trait yourself, on a

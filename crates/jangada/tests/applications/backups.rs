@@ -56,7 +56,7 @@ fn check_restore<M: Summing>() {
     let resumed = resume(before.id()).expect("the backup has the session");
     assert_eq!(resumed.propose("abc".into()).wait(), Ok(3), "it is the stored reply");
     assert_eq!(resumed.propose("de".into()).wait(), Ok(5));
-    assert!(last.index.0 < session(&nodes[0]).id().0, "no session ID is used again");
+    assert!(last.index < nodes[1].handle().status().applied, "no index is used again");
     assert!(last.term < nodes[0].handle().status().term, "fencing tokens rise");
     assert!(resume(after.id()).is_err());
     let first_restore = nodes[0].handle().raw().status().applied_state.applied;

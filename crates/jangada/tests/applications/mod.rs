@@ -12,4 +12,5 @@ mod nodes;
 mod sessions;
 mod sessions_page;
 mod typed;
+mod unreadable;
 mod upgrades;

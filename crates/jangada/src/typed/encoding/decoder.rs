@@ -1,10 +1,12 @@
 //! Reads what the encoder has written.
 
 use std::any::type_name;
-use std::io::{self, BufRead, Read};
+use std::borrow::Cow;
+use std::io::{self, BufRead, BufReader, Read};
 use std::marker::PhantomData;
 
 use rmp::Marker;
+use serde::de::value::SeqDeserializer;
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, Visitor};
 
 use super::read_back::Trail;
@@ -12,6 +14,23 @@ use super::{COMMAND_DEPTH_MAX, Error, IS_HUMAN_READABLE, extension};
 
 /// Limits what is allocated for a text before its bytes arrive, since its length may be damaged.
 const RESERVED_BYTES_MAX: usize = 16 << 20;
+
+/// The bytes of a command, or the stream of a state.
+pub(super) trait Input<'de>: BufRead {
+    /// Takes the next bytes, if they outlive the decoder. Some types read a `&str` and parse it.
+    fn lend(&mut self, _length: u32) -> Option<&'de [u8]> {
+        None
+    }
+}
+
+impl<R: Read> Input<'_> for BufReader<R> {}
+
+impl<'de> Input<'de> for &'de [u8] {
+    #[inline]
+    fn lend(&mut self, length: u32) -> Option<&'de [u8]> {
+        self.split_off(..length as usize)
+    }
+}
 
 /// The beginning of a value. Numbers in texts, bytes, sequences and maps are their lengths.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -54,7 +73,7 @@ impl<R: BufRead> Decoder<R, true> {
     }
 }
 
-impl<'de, R: BufRead, const IS_STATE: bool> Decoder<R, IS_STATE> {
+impl<'de, R: Input<'de>, const IS_STATE: bool> Decoder<R, IS_STATE> {
     #[inline]
     pub(super) fn read_to_end<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
         let value = self.value(PhantomData)?;
@@ -72,7 +91,7 @@ impl<'de, R: BufRead, const IS_STATE: bool> Decoder<R, IS_STATE> {
         }
         let entered = self.trail.enter(type_name::<S::Value>());
         let value = seed.deserialize(&mut *self);
-        self.trail.leave(entered, value.as_ref().err());
+        self.trail.leave(entered, value.is_err());
         value
     }
 
@@ -165,21 +184,22 @@ impl<'de, R: BufRead, const IS_STATE: bool> Decoder<R, IS_STATE> {
     fn bytes<T>(
         &mut self,
         length: u32,
-        visit: impl FnOnce(&[u8], &mut Trail) -> Result<T, Error>,
+        visit: impl FnOnce(Cow<'_, [u8]>, &mut Trail) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let length = length as usize;
         self.count(length);
         if let Some(bytes) = self.input.fill_buf()?.get(..length) {
-            let value = visit(bytes, &mut self.trail);
+            let value = visit(bytes.into(), &mut self.trail);
             self.input.consume(length);
             return value;
         }
-        visit(&self.copy(length)?, &mut self.trail)
+        visit(self.copy(length)?.into(), &mut self.trail)
     }
 
     fn copy(&mut self, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(length.min(RESERVED_BYTES_MAX));
         (&mut self.input).take(length as u64).read_to_end(&mut bytes)?;
+        bytes.shrink_to_fit();
         if bytes.len() == length { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 
@@ -208,12 +228,12 @@ fn text(bytes: &[u8]) -> Result<&str, Error> {
     str::from_utf8(bytes).map_err(Error::invalid)
 }
 
-impl<'de, R: BufRead, const IS_STATE: bool> Deserializer<'de> for &mut Decoder<R, IS_STATE> {
+impl<'de, R: Input<'de>, const IS_STATE: bool> Deserializer<'de> for &mut Decoder<R, IS_STATE> {
     type Error = Error;
 
     serde::forward_to_deserialize_any! {
         bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf
-        unit seq map ignored_any
+        unit map ignored_any
     }
 
     fn is_human_readable(&self) -> bool {
@@ -232,8 +252,22 @@ impl<'de, R: BufRead, const IS_STATE: bool> Deserializer<'de> for &mut Decoder<R
             Token::I128 => visitor.visit_i128(i128::from_be_bytes(self.array()?)),
             Token::F32(number) => visitor.visit_f32(number),
             Token::F64(number) => visitor.visit_f64(number),
-            Token::Text(length) => self.bytes(length, |bytes, _| visitor.visit_str(text(bytes)?)),
-            Token::Bytes(length) => self.bytes(length, |bytes, _| visitor.visit_bytes(bytes)),
+            Token::Text(length) => match self.input.lend(length) {
+                Some(bytes) => visitor.visit_borrowed_str(text(bytes)?),
+                None => self.bytes(length, |bytes, _| match bytes {
+                    Cow::Borrowed(bytes) => visitor.visit_str(text(bytes)?),
+                    Cow::Owned(bytes) => {
+                        visitor.visit_string(String::from_utf8(bytes).map_err(Error::invalid)?)
+                    }
+                }),
+            },
+            Token::Bytes(length) => match self.input.lend(length) {
+                Some(bytes) => visitor.visit_borrowed_bytes(bytes),
+                None => self.bytes(length, |bytes, _| match bytes {
+                    Cow::Borrowed(bytes) => visitor.visit_bytes(bytes),
+                    Cow::Owned(bytes) => visitor.visit_byte_buf(bytes),
+                }),
+            },
             Token::Sequence(length) => self.items(length, |items| visitor.visit_seq(items)),
             Token::Map(length) => self.items(length, |items| visitor.visit_map(items)),
             Token::End => Err(Error::invalid("a value is missing")),
@@ -258,9 +292,18 @@ impl<'de, R: BufRead, const IS_STATE: bool> Deserializer<'de> for &mut Decoder<R
         visitor.visit_newtype_struct(self)
     }
 
+    /// Also reads bytes, because some types write those and read a `Vec<u8>` or an array.
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let Token::Bytes(length) = self.peek()? else { return self.deserialize_any(visitor) };
+        self.peeked = None;
+        self.bytes(length, |bytes, _| {
+            SeqDeserializer::new(bytes.iter().copied()).deserialize_seq(visitor)
+        })
+    }
+
     /// A tuple or an array has a fixed length, so it is never thinned, although its parts may be.
     fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Error> {
-        let Token::Sequence(length) = self.peek()? else { return self.deserialize_any(visitor) };
+        let Token::Sequence(length) = self.peek()? else { return self.deserialize_seq(visitor) };
         self.peeked = None;
         self.items(length, |items| {
             items.start = None;
@@ -321,7 +364,7 @@ impl<'de, R: BufRead, const IS_STATE: bool> Deserializer<'de> for &mut Decoder<R
         let Token::Text(length) = self.peek()? else { return self.deserialize_any(visitor) };
         self.peeked = None;
         self.bytes(length, |bytes, trail| {
-            let name = text(bytes)?;
+            let name = text(&bytes)?;
             if IS_STATE {
                 trail.path.extend([".", name]);
             }
@@ -341,7 +384,7 @@ struct Items<'a, R, const IS_STATE: bool> {
     path_bytes: usize,
 }
 
-impl<R: BufRead, const IS_STATE: bool> Items<'_, R, IS_STATE> {
+impl<'de, R: Input<'de>, const IS_STATE: bool> Items<'_, R, IS_STATE> {
     /// Begins the next item, and returns whether there is one.
     #[inline]
     fn advance(&mut self) -> Result<bool, Error> {
@@ -360,6 +403,12 @@ impl<R: BufRead, const IS_STATE: bool> Items<'_, R, IS_STATE> {
         Ok(true)
     }
 
+    /// How many items are left, unless the collection would reserve room for many that are dropped.
+    fn expected(&self) -> Option<usize> {
+        let left = self.left.filter(|left| self.decoder.trail.keeps(u64::from(*left)));
+        left.map(|left| left as usize)
+    }
+
     /// Reads the next item. If a state is only being read back and this collection has grown large,
     /// reads all remaining items instead, and drops each at once.
     #[inline]
@@ -367,7 +416,8 @@ impl<R: BufRead, const IS_STATE: bool> Items<'_, R, IS_STATE> {
         &mut self,
         next: impl Fn(&mut Self) -> Result<Option<T>, Error>,
     ) -> Result<Option<T>, Error> {
-        if !IS_STATE || self.start.is_none_or(|start| self.decoder.trail.keeps_items_from(start)) {
+        let trail = &self.decoder.trail;
+        if !IS_STATE || self.start.is_none_or(|start| trail.keeps(trail.position - start)) {
             return next(self);
         }
         while next(self)?.is_some() {
@@ -377,7 +427,7 @@ impl<R: BufRead, const IS_STATE: bool> Items<'_, R, IS_STATE> {
     }
 }
 
-impl<'de, R: BufRead, const IS_STATE: bool> de::SeqAccess<'de> for Items<'_, R, IS_STATE> {
+impl<'de, R: Input<'de>, const IS_STATE: bool> de::SeqAccess<'de> for Items<'_, R, IS_STATE> {
     type Error = Error;
 
     #[inline]
@@ -394,11 +444,11 @@ impl<'de, R: BufRead, const IS_STATE: bool> de::SeqAccess<'de> for Items<'_, R, 
     }
 
     fn size_hint(&self) -> Option<usize> {
-        self.left.map(|left| left as usize)
+        self.expected()
     }
 }
 
-impl<'de, R: BufRead, const IS_STATE: bool> de::MapAccess<'de> for Items<'_, R, IS_STATE> {
+impl<'de, R: Input<'de>, const IS_STATE: bool> de::MapAccess<'de> for Items<'_, R, IS_STATE> {
     type Error = Error;
 
     #[inline]
@@ -423,7 +473,7 @@ impl<'de, R: BufRead, const IS_STATE: bool> de::MapAccess<'de> for Items<'_, R, 
     }
 
     fn size_hint(&self) -> Option<usize> {
-        self.left.map(|left| left as usize)
+        self.expected()
     }
 }
 
@@ -433,7 +483,9 @@ struct Variant<'a, R, const IS_STATE: bool> {
     has_content: bool,
 }
 
-impl<'a, 'de, R: BufRead, const IS_STATE: bool> de::EnumAccess<'de> for Variant<'a, R, IS_STATE> {
+impl<'a, 'de, R: Input<'de>, const IS_STATE: bool> de::EnumAccess<'de>
+    for Variant<'a, R, IS_STATE>
+{
     type Error = Error;
     type Variant = &'a mut Decoder<R, IS_STATE>;
 
@@ -450,7 +502,9 @@ impl<'a, 'de, R: BufRead, const IS_STATE: bool> de::EnumAccess<'de> for Variant<
     }
 }
 
-impl<'de, R: BufRead, const IS_STATE: bool> de::VariantAccess<'de> for &mut Decoder<R, IS_STATE> {
+impl<'de, R: Input<'de>, const IS_STATE: bool> de::VariantAccess<'de>
+    for &mut Decoder<R, IS_STATE>
+{
     type Error = Error;
 
     /// Ignores the fields that a later build has added.

@@ -24,7 +24,7 @@ mod read_back;
 mod tests;
 
 use std::fmt::Display;
-use std::io::{self, BufRead, Write};
+use std::io::{self, BufReader, Write};
 
 use bytes::{BufMut, BytesMut};
 use serde::Serialize;
@@ -72,19 +72,10 @@ mod extension {
 #[error(transparent)]
 pub(crate) struct Error(#[from] io::Error);
 
-/// The cause of an [`Error`] for a struct that lacks a field.
-#[derive(Debug, thiserror::Error)]
-#[error("missing field `{0}`")]
-struct MissingField(&'static str);
-
 impl Error {
     #[cold]
     fn invalid(message: impl Display) -> Error {
         Error(io::Error::new(io::ErrorKind::InvalidData, message.to_string()))
-    }
-
-    fn is_missing_field(&self) -> bool {
-        self.0.get_ref().is_some_and(|cause| cause.is::<MissingField>())
     }
 }
 
@@ -103,10 +94,6 @@ impl serde::ser::Error for Error {
 impl serde::de::Error for Error {
     fn custom<T: Display>(message: T) -> Error {
         Error::invalid(message)
-    }
-
-    fn missing_field(field: &'static str) -> Error {
-        Error(io::Error::new(io::ErrorKind::InvalidData, MissingField(field)))
     }
 }
 
@@ -153,6 +140,6 @@ pub(crate) fn read_state<T: DeserializeOwned>(input: &mut dyn io::Read) -> io::R
 }
 
 /// All states are read through this one type, so that the decoder is compiled only once for each.
-fn buffered(input: &mut dyn io::Read) -> impl BufRead {
-    io::BufReader::with_capacity(super::machine::STREAM_BUFFER_BYTES, input)
+fn buffered(input: &mut dyn io::Read) -> BufReader<&mut dyn io::Read> {
+    BufReader::with_capacity(super::machine::STREAM_BUFFER_BYTES, input)
 }

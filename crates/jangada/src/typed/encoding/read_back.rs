@@ -126,19 +126,19 @@ impl Trail {
     }
 
     #[inline]
-    pub(super) fn leave(&mut self, entered: Entered, error: Option<&Error>) {
+    pub(super) fn leave(&mut self, entered: Entered, has_failed: bool) {
         self.thins = entered.thins;
         // A value that succeeds has handled any error of its parts.
-        self.culprit = error.map(|error| {
-            let is_thinned = entered.dropped < self.dropped && !error.is_missing_field();
+        self.culprit = has_failed.then(|| {
+            let is_thinned = entered.dropped < self.dropped;
             self.culprit.unwrap_or(Culprit { kind: entered.kind, is_thinned })
         });
     }
 
-    /// Whether the collection that began at this position gets its next element.
+    /// Whether a collection with this many bytes gets its next element.
     #[inline]
-    pub(super) fn keeps_items_from(&self, start: u64) -> bool {
-        !self.thins || self.position - start < KEPT_BYTES_MAX
+    pub(super) fn keeps(&self, bytes: u64) -> bool {
+        !self.thins || bytes < KEPT_BYTES_MAX
     }
 
     /// Adds the field and the type at fault to the decoder's error.

@@ -265,3 +265,13 @@ fn a_type_that_checks_its_size_is_read_back_whole() {
     }
     assert!(refusal(&Field { value: Matrix(false, vec![1; MANY + 1]) }).contains("wrong size"));
 }
+
+#[test]
+fn a_command_may_borrow_a_text_and_read_bytes_as_an_array() {
+    #[derive(Deserialize, PartialEq, Debug)]
+    struct Parsed(#[serde(deserialize_with = "parse")] u8);
+    fn parse<'de, D: serde::Deserializer<'de>>(input: D) -> Result<u8, D::Error> {
+        <&str>::deserialize(input)?.parse().map_err(serde::de::Error::custom)
+    }
+    assert_eq!(decode(&encoded(&("7", c"ab"))).ok(), Some((Parsed(7), *b"ab")));
+}
