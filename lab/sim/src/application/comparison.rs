@@ -115,7 +115,7 @@ impl Comparison {
     }
 
     /// Adds up the hashes of all printed replies and states.
-    pub(crate) fn sum_of_texts(&self, hash: fn(&str) -> u64) -> u64 {
+    pub(crate) fn sum_of_texts(&self, hash: &dyn Fn(&str) -> u64) -> u64 {
         let seen = self.lock();
         let replies = seen.results.values().map(|result| &result.reply);
         let all = replies.chain(seen.states.values().map(|(_, state)| state));

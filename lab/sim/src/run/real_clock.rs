@@ -19,8 +19,12 @@ const REACH_S: i64 = 1 << 26;
 /// The real time between the two copies. It covers the search's rounding on both sides.
 const DELAY: Duration = Duration::from_secs(4);
 
-/// A number with this many digits may be a time, and so may change with the cluster time.
-const TIME_DIGITS_MIN: usize = 5;
+/// The words that may belong to a time, and so change with the cluster time: any with a digit, as
+/// in a date. If that hides all differences, only those with many digits.
+const MASKS: [fn(&str) -> bool; 2] = [
+    |word| word.bytes().any(|byte| byte.is_ascii_digit()),
+    |word| word.bytes().filter(u8::is_ascii_digit).count() >= 5,
+];
 
 /// The units in which a stored time does not change within a test, with their seconds.
 const COARSE_UNITS: [(&str, u64); 3] = [("minutes", 60), ("hours", 3600), ("days", 86_400)];
@@ -43,15 +47,17 @@ pub(crate) fn check(comparison: &Comparison, run: Run<'_>) -> Result<(), Violati
     check_stored_times(comparison, run)?;
     let behaviour_at = |offset_s| {
         comparison.reset();
-        run(comparison, trial_at(offset_s)).map(|_| comparison.sum_of_texts(without_times))
+        run(comparison, trial_at(offset_s))?;
+        Ok(MASKS.map(|is_masked| comparison.sum_of_texts(&|text| hash_of_words(text, is_masked))))
     };
-    let (mut past_s, mut future_s, future) = (-REACH_S, REACH_S, behaviour_at(REACH_S)?);
-    if behaviour_at(past_s)? == future {
+    let (mut past_s, mut future_s) = (-REACH_S, REACH_S);
+    let (past, future) = (behaviour_at(past_s)?, behaviour_at(future_s)?);
+    let Some(mask) = (0..MASKS.len()).find(|mask| past[*mask] != future[*mask]) else {
         return Ok(());
-    }
+    };
     while future_s - past_s > 1 {
         let middle_s = past_s.midpoint(future_s);
-        match behaviour_at(middle_s)? == future {
+        match behaviour_at(middle_s)?[mask] == future[mask] {
             true => future_s = middle_s,
             false => past_s = middle_s,
         }
@@ -77,6 +83,10 @@ fn check_stored_times(comparison: &Comparison, run: Run<'_>) -> Result<(), Viola
             let numbers = (began_s / seconds..=real_time_s() / seconds).map(|now| now.to_string());
             let mut numbers = numbers.filter(|now| words(&commands).all(|word| word != now));
             let Some(path) = numbers.find_map(|now| state.find(&now)) else { continue };
+            // A range of ports or IDs may contain the number by chance.
+            if state.find(&(began_s / seconds - 2).to_string()).is_some() {
+                continue;
+            }
             if suspects.contains(&unit) {
                 return Err(Violation {
                     invariant: "a state machine does not read the real clock",
@@ -111,9 +121,8 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|next: char| !next.is_ascii_alphanumeric()).filter(|word| !word.is_empty())
 }
 
-/// A hash of a text's words in any order, in which all long numbers count as the same word.
-fn without_times(text: &str) -> u64 {
-    let is_time = |word: &str| word.len() >= TIME_DIGITS_MIN && word.parse::<u128>().is_ok();
-    let hashes = words(text).map(|word| jangada::digest(if is_time(word) { "" } else { word }));
+/// A hash of a text's words in any order, in which all masked words count as the same one.
+fn hash_of_words(text: &str, is_masked: fn(&str) -> bool) -> u64 {
+    let hashes = words(text).map(|word| jangada::digest(if is_masked(word) { "" } else { word }));
     hashes.fold(0, u64::wrapping_add)
 }
