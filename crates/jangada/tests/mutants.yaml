@@ -243,3 +243,12 @@ mutants:
   - file: crates/jangada/src/member/applying.rs
     before: if self.applier.is_busy() {
     after: if false {
+
+- name: handover_ignores_priorities
+  bug: A leader that stops hands over to the member that the operator has ranked last
+  find: cargo test --workspace --test node a_rolling_restart_never
+  prints: the tiebreaker takes over
+  edits:
+  - file: crates/jangada/src/member/priority.rs
+    before: is_free && *priority > 0
+    after: is_free && *priority == u32::MAX

@@ -97,8 +97,8 @@ pub enum PeerMessage {
         /// The majority's hash.
         hash: u64,
     },
-    /// A follower that is fit to lead tells its leader its priority. It repeats this until it leads
-    /// or receives [`PeerMessage::ClaimDeclined`].
+    /// A follower that is fit to lead tells its leader its priority. It repeats this, but only
+    /// rarely after [`PeerMessage::ClaimDeclined`]. With priority 0, it withdraws.
     LeadershipClaim {
         /// The leader's term.
         term: Term,

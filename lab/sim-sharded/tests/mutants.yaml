@@ -99,5 +99,5 @@ mutants:
   prints: a member that lags does not lead
   edits:
   - file: crates/jangada/src/host/balance.rs
-    before: member.keeps_up(*voter)
-    after: member.keeps_up(*voter) || true
+    before: quota_of(voter) > 0 && member.keeps_up(*voter)
+    after: quota_of(voter) > 0 && member.is_answering(*voter)

@@ -31,7 +31,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use jangada_net::Trouble;
 use jangada_raft::NodeId;
 
 use super::members::Members;
@@ -71,7 +70,10 @@ impl Members {
         }
         for key in self.movable_leaders() {
             let quota_of = |voter: &NodeId| quotas.get(&host_of(*voter)).copied().unwrap_or(0);
-            let successors = successors(&self.table[key]).filter(|voter| quota_of(voter) > 0);
+            let member = &self.table[key].running().expect("a leader runs").member;
+            // The clients of a leader that is still applying its log would wait for that.
+            let is_wanted = |voter: &NodeId| quota_of(voter) > 0 && member.keeps_up(*voter);
+            let successors = successors(&self.table[key]).filter(is_wanted);
             let Some(successor) = successors.max_by_key(quota_of) else { continue };
             quotas.entry(host_of(successor)).and_modify(|quota| *quota -= 1);
             self.transfer(key, successor);
@@ -81,9 +83,10 @@ impl Members {
     /// Moves leadership away from a member that cannot serve, if another one can.
     pub(super) fn relieve(&mut self, key: Key) {
         let slot = &self.table[key];
-        let may_move = |running: &Running| running.leads && !self.is_cooling_down(running);
-        let successor = slot.running().is_some_and(may_move).then(|| successors(slot).next());
-        if let Some(successor) = successor.flatten() {
+        let may_move = |running: &&Running| running.leads && !self.is_cooling_down(running);
+        let Some(Running { member, .. }) = slot.running().filter(may_move) else { return };
+        // All followers may be so far ahead that they no longer know the hash that it asks for.
+        if let Some(successor) = successors(slot).max_by_key(|voter| member.keeps_up(*voter)) {
             self.transfer(key, successor);
         }
     }
@@ -147,8 +150,6 @@ impl Members {
 /// Returns the voters that could take over from this leader: they respond, and have nearly caught
 /// up. Under load even a healthy follower lacks the newest entries, so a voter may trail the
 /// leader's applied index by the number of uncommitted entries. The transfer waits for the rest.
-/// A voter must also have applied its log, or the clients of the new leader would wait for that.
-/// A blocked leader cannot tell, because its followers have forgotten the hash that it asks for.
 fn successors(slot: &Slot) -> impl Iterator<Item = NodeId> + '_ {
     let running = slot.running().expect("a leader runs");
     let member = &running.member;
@@ -158,7 +159,6 @@ fn successors(slot: &Slot) -> impl Iterator<Item = NodeId> + '_ {
     raft.configuration().voters.iter().copied().filter(move |voter| {
         *voter != raft.id()
             && member.is_answering(*voter)
-            && (member.keeps_up(*voter) || slot.health.shown() == Some(Trouble::Blocked))
             && slot.health.trouble_of(*voter).is_none()
             && raft.match_index(*voter).is_some_and(|index| index.0 >= needed)
     })

@@ -35,7 +35,7 @@ pub(super) struct Health {
     since_review: u64,
     /// The troubles of its peers, each with the last review before its report.
     peers: BTreeMap<NodeId, (Trouble, u64)>,
-    /// Whether no majority of the voters is connected to this host.
+    /// Whether no majority of the voters runs and is connected to this host.
     pub(super) lacks_quorum: bool,
 }
 
@@ -113,8 +113,9 @@ impl Members {
             voter == slot.place.member
                 || self.links.get(&host_of(voter)).is_some_and(|link| link.is_up)
         };
+        let votes = |voter| is_up(voter) && slot.health.trouble_of(voter) != Some(Trouble::Failed);
         let configuration = running.member.raft().configuration();
-        !configuration.voters.is_empty() && !configuration.is_quorum(is_up)
+        !configuration.voters.is_empty() && !configuration.is_quorum(votes)
     }
 
     /// Records a peer's report about `member`. A new member may know only its leader, so the leader

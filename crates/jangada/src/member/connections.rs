@@ -139,14 +139,12 @@ impl<M: StateMachine> Member<M> {
             // A snapshot may have hidden the removal of an earlier member on that host.
             self.connections.open.retain(|known, _| !is_replaced(*known, peer));
             // The peer may have restarted, and rebuilt its state.
-            self.hashes.agreed = None;
-            self.hashes.answered.remove(&peer);
+            self.hashes.ask_again(peer);
         }
         self.connections.up(peer, self.now.monotonic_us);
         self.input(Input::PeerUp(peer));
         if self.leader() == Some(peer) {
             self.reads.ask_again();
-            self.claims.repeat();
         }
     }
 

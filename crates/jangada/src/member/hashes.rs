@@ -72,10 +72,10 @@ pub(super) struct Hashes {
     /// On the leader: the indexes of its last two requests, the older one first.
     asked: [Index; 2],
     /// On the leader: the last index for which each peer has responded since it connected.
-    pub(super) answered: BTreeMap<NodeId, Index>,
+    answered: BTreeMap<NodeId, Index>,
     /// On a hosted leader: the last index at which all members have agreed. It asks no more until
     /// it has applied further entries.
-    pub(super) agreed: Option<Index>,
+    agreed: Option<Index>,
     /// Where the members disagree without a majority, until they agree again.
     split: Option<Index>,
     quarantine: Option<Quarantine>,
@@ -86,6 +86,13 @@ pub(super) struct Hashes {
 impl Hashes {
     pub(super) fn quarantine(&self) -> Option<Quarantine> {
         self.quarantine
+    }
+
+    /// Forgets the responses of a peer.
+    pub(super) fn ask_again(&mut self, peer: NodeId) {
+        self.agreed = None;
+        self.answered.remove(&peer);
+        self.rounds.iter_mut().for_each(|round| _ = round.answers.remove(&peer));
     }
 
     pub(super) fn split(&self) -> Option<Index> {

@@ -2,8 +2,8 @@
 //!
 //! Elections ignore priorities, so that they succeed as fast without the preferred member as with
 //! it. Afterwards, a follower that has a priority and is fit to lead sends *claims* to its leader.
-//! If the leader's own priority is at least as high, it declines, and the follower sends nothing
-//! more while it stays fit. Otherwise the leader watches the claims for a while, and then starts an
+//! If the leader's own priority is at least as high, it declines, and the follower then claims
+//! only rarely. Otherwise the leader watches the claims for a while, and then starts an
 //! ordinary transfer (thesis §3.10). Members with priority 0 never claim.
 //!
 //! ```text
@@ -39,6 +39,10 @@ use crate::machine::StateMachine;
 /// How many claims a follower sends in an election timeout. A claimant may lag by the time between
 /// two claims, which leaves it enough of a transfer's election timeout to catch up.
 const CLAIMS_PER_TIMEOUT: u64 = 2;
+
+/// After how many election timeouts a declined claim is repeated. The leader forgets it when a
+/// connection breaks, and its answer may have been to an earlier claim.
+const DECLINED_TIMEOUTS: u64 = 3;
 
 /// After how many election timeouts without a claim the leader forgets the earlier ones. A single
 /// late claim thus does no harm.
@@ -90,8 +94,8 @@ pub(super) struct Claims {
     next_us: Option<u64>,
     /// The priority in this follower's last claim.
     claimed: u32,
-    /// Whether the leader has declined that claim, and so knows it.
-    is_declined: bool,
+    /// Until when that claim is not repeated, because the leader has declined it.
+    declined_until_us: u64,
     /// On a leader: the priorities of the followers that were fit when they last claimed.
     priorities: BTreeMap<NodeId, u32>,
     /// On a leader: its commit index at its last heartbeats, oldest first.
@@ -117,11 +121,6 @@ impl Claims {
         self.commits[SUCCESSOR_HEARTBEATS - 1] = commit;
     }
 
-    /// Repeats a declined claim, which the leader forgets when a connection breaks.
-    pub(super) fn repeat(&mut self) {
-        self.is_declined = false;
-    }
-
     /// Whether this follower's next claim is due.
     pub(super) fn is_due(&self, now_us: u64) -> bool {
         self.next_us.is_some_and(|next_us| next_us <= now_us)
@@ -145,12 +144,13 @@ impl<M: StateMachine> Member<M> {
     /// On a follower: claims or withdraws, unless the leader knows already.
     pub(super) fn claim_leadership(&mut self, leader: NodeId) {
         let priority = if self.is_fit_to_lead() { self.options.priority } else { 0 };
-        if self.claims.is_declined && self.claims.claimed == priority {
+        if self.now.monotonic_us < self.claims.declined_until_us && self.claims.claimed == priority
+        {
             return;
         }
         let interval_us = self.options.election_timeout_us / CLAIMS_PER_TIMEOUT;
         self.claims.next_us = Some(self.now.monotonic_us + interval_us);
-        (self.claims.claimed, self.claims.is_declined) = (priority, false);
+        (self.claims.claimed, self.claims.declined_until_us) = (priority, 0);
         let (term, applied) = (self.raft.term(), self.applier.applied());
         self.send(leader, PeerMessage::LeadershipClaim { term, priority, applied });
     }
@@ -202,10 +202,11 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// A leader's priority changes only with a restart, so its answer holds for the whole term.
+    /// Pauses this follower's claims, because the leader knows its priority.
     pub(super) fn claim_declined(&mut self, term: Term) {
         if term == self.raft.term() {
-            self.claims.is_declined = true;
+            self.claims.declined_until_us =
+                self.now.monotonic_us + self.timeouts_us(DECLINED_TIMEOUTS);
             // From now on, each heartbeat checks whether this member is still as fit.
             self.claims.next_us = self.claims.next_us.and(Some(self.now.monotonic_us));
         }
@@ -224,9 +225,7 @@ impl<M: StateMachine> Member<M> {
         }
         // A follower that is still applying its log is not declined, so that it claims again.
         let is_settled = priority == 0 || self.claims.commits[0] <= applied;
-        if is_settled {
-            self.claims.priorities.insert(from, priority);
-        }
+        self.claims.priorities.insert(from, if is_settled { priority } else { 0 });
         if priority <= self.options.priority {
             if is_settled {
                 self.send(from, PeerMessage::ClaimDeclined { term });
@@ -287,7 +286,7 @@ impl<M: StateMachine> Member<M> {
         self.claims.received.clear();
         self.claims.priorities.clear();
         self.claims.commits.fill(self.raft.commit_index());
-        self.claims.repeat();
+        self.claims.declined_until_us = 0;
         self.claims.next_us = (self.options.priority > 0).then_some(self.now.monotonic_us);
         let Some(leader) = leader else { return };
         let former = self.leader_last.map(|(_, former)| former);

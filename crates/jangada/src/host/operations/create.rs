@@ -34,7 +34,7 @@ enum Phase {
     /// Waits until all hosts are known to be able to take a member.
     Checking(ProblemTimer, Option<Backup>),
     /// Waits for the founder to run. This wait has no limit, because a backup may be of any size.
-    Founding,
+    Founding(ProblemTimer),
     /// Moves the group from the founder to the requested hosts.
     Moving(Box<Move>),
     /// Removes a founder of which no other host has heard, and then reports this error.
@@ -67,11 +67,9 @@ impl GroupOperation for Create {
                         // The random ID is in use. The caller's next attempt draws another.
                         return Poll::Ready(Err(GroupError::Busy));
                     }
-                    Phase::Founding
+                    Phase::Founding(ProblemTimer::default())
                 }
-                Phase::Founding => match ready!(running(group, context))
-                    .and_then(|status| check_level(status.applied_state.version, context))
-                {
+                Phase::Founding(timer) => match ready!(check_founder(timer, group, context)) {
                     Ok(()) => {
                         let moving = Move::new(Observer::of_founder(group), self.hosts.clone());
                         Phase::Moving(Box::new(moving))
@@ -126,14 +124,21 @@ fn check_hosts(
     Poll::Ready(checked.map_err(|(host, problem)| GroupError::Host { host, problem }))
 }
 
-/// Refuses a backup that would raise the cluster above what one of its hosts supports.
-fn check_level(level: u16, context: &GoalContext<'_>) -> Result<(), GroupError> {
-    let is_new = !supports(context.founder_level(), level);
-    let mut rows = context.shared().hosts().into_iter();
-    match rows.find(|row| is_new && row.state.is_some_and(|state| !supports(state.level, level))) {
-        Some(row) => Err(GroupError::Host { host: row.id, problem: HostProblem::Outdated }),
-        None => Ok(()),
+/// Waits for the founder to run. If its backup would raise the hosts' agreed level, each host must
+/// support that.
+fn check_founder(
+    timer: &mut ProblemTimer,
+    group: GroupId,
+    context: &GoalContext<'_>,
+) -> Outcome<()> {
+    let level = ready!(running(group, context))?.applied_state.version;
+    if supports(context.founder_level(), level) {
+        return Poll::Ready(Ok(()));
     }
+    let rows = context.shared().hosts();
+    let hosts: Vec<_> = rows.iter().filter(|row| !row.lacks_groups).map(|row| row.id).collect();
+    let checked = timer.check_hosts(&rows, &hosts, level, context.now_us());
+    checked.map_err(|(host, problem)| GroupError::Host { host, problem })
 }
 
 /// Removes the founder and marks its group as deleted. Returns the phase that then reports `error`.
