@@ -272,6 +272,51 @@ mutants:
     after: >-
       *share < declaration.voters().count() && *share <= theirs && history.cluster == own.cluster
 
+- name: move_counts_empty_servers
+  bug: A server without files counts towards the majority that moves from ZooKeeper
+  find: jangada sim --seed 0 --seeds 1000 --world move
+  prints: a move loses no acknowledged write
+  edits:
+  - file: crates/ops/src/joining/founding.rs
+    before: "witnesses.count() < needed"
+    after: "witnesses.count() < 1"
+
+- name: move_ignores_logs_beside_snapshots
+  bug: A move looks for ZooKeeper's logs only in dataLogDir
+  find: jangada sim --seed 0 --seeds 1000 --world move
+  prints: a move loses no acknowledged write
+  edits:
+  - file: crates/zookeeper/src/import/mod.rs
+    before: "match (list(&self.snapshots)?, list(&self.logs)?) {"
+    after: "match (list([&self.snapshots, &self.logs][usize::from(prefix == \"log.\")])?, vec![]) {"
+
+- name: late_server_drops_newer_data
+  bug: A server that comes late with newer files of ZooKeeper joins
+  find: jangada sim --seed 0 --seeds 1000 --world move
+  prints: a server with newer data does not join
+  edits:
+  - file: crates/zookeeper/src/member/moving.rs
+    before: "origin.surplus_of(*own) == Surplus::Writes"
+    after: "origin.surplus_of(*own) == Surplus::Writes && false"
+
+- name: first_tree_has_one_sender
+  bug: Nobody takes over when the sender of the first tree fails
+  find: jangada sim --seed 0 --seeds 1000 --world move
+  prints: a sender that fails is replaced
+  edits:
+  - file: crates/zookeeper/src/member/first_tree.rs
+    before: "terms.senders.iter().position("
+    after: "terms.senders.iter().take(1).position("
+
+- name: fence_leaves_a_gap
+  bug: A hand-back removes the fence before the new folder is in its place
+  find: jangada sim --seed 0 --seeds 1000 --world move
+  prints: ZooKeeper never starts empty
+  edits:
+  - file: crates/zookeeper/src/import/fence.rs
+    before: "if self.logs != self.snapshots {"
+    after: "if true {"
+
 - name: new_member_does_not_follow_a_moved_leader
   bug: A new member never hears a leader that has moved since it gave out the member list
   find: >-

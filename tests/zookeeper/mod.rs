@@ -3,6 +3,9 @@
 
 pub(crate) mod client;
 pub(crate) mod ensemble;
+mod metrics;
+mod moving;
+mod scripts;
 
 use std::fs;
 use std::process::Command;
@@ -12,7 +15,7 @@ use bytes::BufMut;
 use client::{Client, Session, word};
 use ensemble::{BINARY, Ensemble};
 use jangada_tls::{Dialer, DialerSettings, KeyPair, Passwords, Protocol, Trust};
-use jangada_zookeeper::wire::{Code, Put, Reader, op};
+use jangada_zookeeper::wire::{Code, Put, Reader, op, put_create};
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -298,47 +301,6 @@ fn a_member_without_a_quorum_closes_its_connections_and_serves_only_readers() {
 }
 
 #[test]
-fn the_data_and_the_session_of_zookeeper_are_taken_over_from_the_server_that_has_the_most() {
-    run(LIMIT, async {
-        let mut ensemble = Ensemble::plan(3, 3, "");
-        let recorded = format!("{CRATES}/zookeeper/testdata");
-        let files = ["snapshot.0", "log.1", "snapshot.15", "log.16"];
-        for (server, count) in ensemble.servers.iter().zip([2, 2, 4]) {
-            fs::create_dir(server.data.join("version-2")).expect("it is writable");
-            for name in &files[..count] {
-                fs::copy(
-                    format!("{recorded}/version-2/{name}"),
-                    server.data.join("version-2").join(name),
-                )
-                .expect("it is there");
-            }
-        }
-        ensemble.start_all([2, 1]).await;
-        let tree = fs::read_to_string(format!("{recorded}/tree.txt")).expect("it is there");
-        let words: Vec<&str> =
-            tree.lines().last().expect("it has the session").split(' ').collect();
-        let password =
-            u128::from_str_radix(words[2], 16).expect("hexadecimal").to_be_bytes().into();
-        let session =
-            Session { id: words[1].parse().expect("a number"), password, ..Session::default() };
-        let mut client = Client::resume(ensemble.servers[1].port, &session).await;
-        assert_eq!(
-            client.get("/after/live").await.map(|(_, stat)| (stat.czxid, stat.ephemeral_owner)),
-            Ok((30, session.id))
-        );
-
-        // ZooKeeper runs again on the second server, and goes further than it had come.
-        let server = &mut ensemble.servers[1];
-        server.kill().await;
-        fs::copy(format!("{recorded}/version-2/log.16"), server.data.join("version-2/log.16"))
-            .expect("it is there");
-        server.spawn(&[]);
-        assert!(!server.process().ended().await.success());
-        assert!(server.process().log().contains("ZooKeeper has run here since"));
-    });
-}
-
-#[test]
 fn a_scheduled_backup_and_a_downloaded_snapshot_each_begin_a_new_ensemble() {
     run(LIMIT, async {
         let backups = tempfile::tempdir().expect("a temporary folder");
@@ -368,9 +330,9 @@ fn a_scheduled_backup_and_a_downloaded_snapshot_each_begin_a_new_ensemble() {
 
         // After a restore has failed, the servers wait for a backup, whichever of them gets it.
         let mut new = Ensemble::plan(2, 2, "");
-        let nothing = folder.with_extension("empty");
-        fs::create_dir(&nothing).expect("it is writable");
-        new.servers[0].spawn(&["--restore-from", &nothing.to_string_lossy()]);
+        let damaged = folder.with_extension("damaged");
+        fs::write(&damaged, "no snapshot").expect("it is writable");
+        new.servers[0].spawn(&["--restore-from", &damaged.to_string_lossy()]);
         new.servers[1].spawn(&[]);
         assert!(!new.servers[0].process().ended().await.success());
         new.servers[0].spawn(&[]);
@@ -389,6 +351,61 @@ fn a_scheduled_backup_and_a_downloaded_snapshot_each_begin_a_new_ensemble() {
             assert_eq!(data_on(new.servers[0].port, "/lock").await, Err(Code::NoNode as i32));
         }
     });
+}
+
+#[test]
+fn a_place_without_a_backup_stops_only_a_server_without_data_and_founds_nothing() {
+    run(LIMIT, async {
+        let mut ensemble = Ensemble::plan(1, 1, "");
+        let empty = tempfile::tempdir().expect("a temporary folder");
+        let places = ["", "file", "folder/"].map(|name| empty.path().join(name));
+        let server = &mut ensemble.servers[0];
+        for place in &places {
+            server.spawn(&["--restore-from", &place.to_string_lossy()]);
+            assert!(!server.process().ended().await.success());
+        }
+        let log = server.process().log();
+        assert!(log.contains("must name a backup") && !log.contains("founding"), "{log}");
+        server.spawn(&[]);
+        server.mode().await;
+        server.kill().await;
+        server.spawn(&["--restore-from", &places[0].to_string_lossy()]);
+        server.mode().await;
+    });
+}
+
+#[test]
+fn a_plain_create_with_the_container_flag_makes_a_container_only_in_a_multi() {
+    const CONTAINER: i32 = 4;
+    run(LIMIT, async {
+        let ensemble = Ensemble::start(1, "znode.container.checkIntervalMs=50").await;
+        let mut client = Client::connect(ensemble.servers[0].port).await;
+        client.create("/alone", "", CONTAINER).await.expect("it is new");
+        let multi = client.ask(op::MULTI, |out| {
+            out.put_part(op::CREATE, -1);
+            put_create(out, "/part", b"", CONTAINER);
+            for child in ["/alone/child", "/part/child"] {
+                out.put_part(op::CREATE, -1);
+                put_create(out, child, b"", PERSISTENT);
+                out.put_part(op::DELETE, -1);
+                out.put_string(child);
+                out.put_i32(-1);
+            }
+            out.put_end_of_parts();
+        });
+        let reply = multi.await.expect("it is valid");
+        assert_eq!(Reader(&reply).i32(), Ok(op::CREATE2));
+        until(async || client.get("/part").await.err()).await;
+        assert!(client.get("/alone").await.is_ok());
+    });
+}
+
+#[test]
+fn the_help_has_no_options_of_etcds_clients() {
+    let output = Command::new(BINARY).args(["zookeeper", "--help"]).output().expect("it runs");
+    let help = String::from_utf8_lossy(&output.stdout);
+    assert!(help.contains("--restore-from"), "{help}");
+    assert!(!["--endpoints", "--output", "DNS"].iter().any(|text| help.contains(text)), "{help}");
 }
 
 #[test]

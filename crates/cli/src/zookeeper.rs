@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use jangada_ops::backup::Location;
 use jangada_server::config::{FATAL_TARGET, LogConfig, LogFormat, LogLevel, install_log};
-use jangada_zookeeper::{Config, VERSION};
+use jangada_zookeeper::{Config, HandBack, VERSION};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::arguments::ZooKeeper;
@@ -24,17 +24,19 @@ pub(crate) const SCRIPT_NAME: &str = "zkServer.sh";
 const SCRIPT_USAGE: &str = "usage: zkServer.sh [--config DIR] \
                             start|start-foreground|stop|restart|status|version [zoo.cfg]";
 
-/// The files beside `zoo.cfg` in which ZooKeeper's script finds variables.
+/// The files in which ZooKeeper's script finds variables.
 const ENVIRONMENT_FILES: [&str; 2] = ["zookeeper-env.sh", "java.env"];
 
 /// The variables that ZooKeeper's script heeds, and that mean something here.
-const VARIABLES: [&str; 6] = [
+const VARIABLES: [&str; 8] = [
     "JVMFLAGS",
     "SERVER_JVMFLAGS",
     "JMXPORT",
     "ZOO_DATADIR_AUTOCREATE_DISABLE",
     "ZOOPIDFILE",
     "ZOO_LOG_DIR",
+    "ZOO_LOG_FILE",
+    "ZOOCFG",
 ];
 
 /// How long a word may take, and how long a server may take to open its port or to stop.
@@ -50,10 +52,26 @@ struct Environment {
     jvm_flags: String,
     pid_file: Option<PathBuf>,
     log_dir: Option<PathBuf>,
+    log_file: Option<PathBuf>,
+    config_name: Option<PathBuf>,
+}
+
+/// The folders that ZooKeeper's script names in variables before it reads the
+/// [`ENVIRONMENT_FILES`].
+struct Folders {
+    config: PathBuf,
+    programs: PathBuf,
 }
 
 pub(crate) fn run(options: &ZooKeeper) -> Result<(), Failure> {
-    let mut config = read_config(&options.config, &Environment::read(&options.config)?)?;
+    let folders = Folders {
+        config: variable("ZOOCFGDIR").unwrap_or_else(|| folder_of(&options.config)),
+        programs: variable("ZOOBINDIR").unwrap_or_else(|| "/usr/bin".into()),
+    };
+    let mut config = read_config(&options.config, &Environment::read(&options.config, &folders)?)?;
+    if options.hand_back {
+        return hand_back(&config);
+    }
     config.force_new_cluster = options.force_new_cluster;
     let location = options.restore_from.as_deref().map(Location::parse).transpose();
     config.restore_from =
@@ -61,17 +79,53 @@ pub(crate) fn run(options: &ZooKeeper) -> Result<(), Failure> {
     serve(config, if options.verbose { LogLevel::Debug } else { LogLevel::Info })
 }
 
+fn hand_back(config: &Config) -> Result<(), Failure> {
+    let report = |step: &HandBack| {
+        let _ = match step {
+            HandBack::Closing => writeln!(io::stderr(), "stopping the writes"),
+            HandBack::Closed { waiting, .. } if !waiting.is_empty() => {
+                writeln!(io::stderr(), "writes have stopped; waiting for the servers {waiting:?}")
+            }
+            _ => Ok(()),
+        };
+    };
+    let problem = match jangada_zookeeper::hand_back(config, report) {
+        Ok(HandBack::Closed { ready, waiting }) if waiting.is_empty() => {
+            return Ok(writeln!(
+                io::stdout(),
+                "The servers {ready:?} have all writes in ZooKeeper's folders. On each, stop \
+                 Jangada and start ZooKeeper."
+            )?);
+        }
+        Ok(HandBack::Closed { ready, waiting }) => format!(
+            "writes have stopped, and ZooKeeper can start on the servers {ready:?}, but not on \
+             {waiting:?}; if members are down there, start them and repeat this command; otherwise \
+             see 'Go back' in docs/zookeeper/guide.md"
+        ),
+        Ok(HandBack::Closing) => "the ensemble has no quorum, and may still stop its writes once \
+             it has one; start a majority of the servers, and repeat this command"
+            .to_owned(),
+        Ok(HandBack::Asked) => "no member with a tree runs on this folder; start Jangada here, or \
+             run this command on another server"
+            .to_owned(),
+        Ok(HandBack::Refused(reason)) => format!("the ensemble goes on: {reason}"),
+        Err(error) => error.to_string(),
+    };
+    Err(Failure::Failed(problem))
+}
+
 /// Runs a command of `zkServer.sh`.
 pub(crate) fn run_script(program: &OsString, words: &[OsString]) -> Result<(), Failure> {
-    let variable = |name| std::env::var_os(name).map(PathBuf::from);
     let (folder, words) = match words {
         [flag, folder, rest @ ..] if flag == "--config" => (Some(PathBuf::from(folder)), rest),
         _ => (variable("ZOOCFGDIR"), words),
     };
-    let folder = folder.unwrap_or_else(|| script_path(program).with_file_name("../conf"));
-    let path = match words.get(1).map(PathBuf::from).or_else(|| variable("ZOOCFG")) {
+    let programs = folder_of(&script_path(program));
+    let usual = if programs.join("../conf").exists() { "../conf" } else { "../etc/zookeeper" };
+    let folders = Folders { config: folder.unwrap_or_else(|| programs.join(usual)), programs };
+    let config_path = |name: Option<PathBuf>| match words.get(1).map(PathBuf::from).or(name) {
         Some(path) if path.exists() => path,
-        name => folder.join(name.unwrap_or_else(|| "zoo.cfg".into())),
+        name => folders.config.join(name.unwrap_or_else(|| "zoo.cfg".into())),
     };
     let command = words.first().and_then(|word| word.to_str()).unwrap_or_default();
     match command {
@@ -81,16 +135,21 @@ pub(crate) fn run_script(program: &OsString, words: &[OsString]) -> Result<(), F
         "start" | "start-foreground" | "stop" | "restart" | "status" => {}
         _ => return Err(Failure::Usage(SCRIPT_USAGE.to_owned())),
     }
-    let environment = Environment::read(&path)?;
+    let environment = Environment::read(&config_path(variable("ZOOCFG")), &folders)?;
+    let path = config_path(environment.config_name.clone());
     let config = read_config(&path, &environment)?;
     let pid_file =
         environment.pid_file.unwrap_or_else(|| config.data_dir.join("zookeeper_server.pid"));
-    let log = environment.log_dir.unwrap_or_else(|| config.data_dir.clone()).join("jangada.out");
+    let log_dir = environment.log_dir.unwrap_or_else(|| config.data_dir.clone());
+    let log = log_dir.join(environment.log_file.unwrap_or_else(|| "jangada.out".into()));
+    let mut server = Command::new(std::env::current_exe().map_err(cannot_start)?);
+    server.arg0("jangada").arg("zookeeper").arg(&path).envs(folders.variables());
     match command {
-        "start-foreground" => serve(config, LogLevel::Info),
-        "start" => start(&path, &config, &pid_file, &log),
+        // Scripts find the server's process by the `zoo.cfg` in its command line.
+        "start-foreground" => Err(cannot_start(server.exec())),
+        "start" => start(server, &config, &pid_file, &log),
         "stop" => stop(&pid_file),
-        "restart" => stop(&pid_file).and_then(|()| start(&path, &config, &pid_file, &log)),
+        "restart" => stop(&pid_file).and_then(|()| start(server, &config, &pid_file, &log)),
         _ => {
             let mode =
                 plain_address(&config).ok_or("the server has no port without TLS".to_owned());
@@ -101,6 +160,21 @@ pub(crate) fn run_script(program: &OsString, words: &[OsString]) -> Result<(), F
             Ok(writeln!(io::stdout(), "Mode: {mode}")?)
         }
     }
+}
+
+/// The path in an environment variable, unless that is empty.
+fn variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+fn folder_of(file: &Path) -> PathBuf {
+    let mut path = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+    path.pop();
+    path
+}
+
+fn cannot_start(error: io::Error) -> Failure {
+    Failure::Failed(format!("the server cannot be started: {error}"))
 }
 
 /// The path of the link by which the program was called. A shell passes only the name of one that
@@ -140,17 +214,32 @@ fn read_config(path: &Path, environment: &Environment) -> Result<Config, Failure
     Config::read(path, &environment.jvm_flags).map_err(|error| Failure::Usage(error.to_string()))
 }
 
+impl Folders {
+    fn variables(&self) -> [(&'static str, PathBuf); 4] {
+        [
+            ("ZOOCFGDIR", self.config.clone()),
+            ("ZOOBIN", self.programs.clone()),
+            ("ZOOBINDIR", self.programs.clone()),
+            ("ZOOKEEPER_PREFIX", self.programs.join("..")),
+        ]
+    }
+}
+
 impl Environment {
     /// Lets a shell read the [`ENVIRONMENT_FILES`] first, if there are any. They often hold the
     /// settings of authentication, which must not go unnoticed.
-    fn read(config: &Path) -> Result<Environment, Failure> {
+    fn read(config: &Path, folders: &Folders) -> Result<Environment, Failure> {
         let mut values = VARIABLES.map(|name| std::env::var(name).unwrap_or_default());
-        let files = ENVIRONMENT_FILES.map(|name| config.with_file_name(name));
-        let files: Vec<_> = files.iter().filter_map(|file| fs::canonicalize(file).ok()).collect();
+        let find = |name: &str| {
+            let places = [folders.config.join(name), config.with_file_name(name)];
+            places.into_iter().find_map(|file| fs::canonicalize(file).ok())
+        };
+        let files: Vec<_> = ENVIRONMENT_FILES.into_iter().filter_map(find).collect();
         if !files.is_empty() {
             let words = VARIABLES.map(|name| format!("\"${name}\"")).join(" ");
             let script = format!("for file; do . \"$file\" >&2; done; printf '%s\\0' {words}");
             let mut shell = Command::new("bash");
+            shell.envs(folders.variables());
             shell.args(["-c", &script, "bash"]).args(&files).stderr(Stdio::inherit());
             let printed =
                 shell.output().map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
@@ -165,16 +254,19 @@ impl Environment {
                 Failure::Failed(format!("bash cannot read {}; {advice}", files[0].display()))
             })?;
         }
-        let [flags, server_flags, jmx_port, no_autocreate, pid_file, log_dir] = values;
+        let [flags, server_flags, jmx_port, no_autocreate, pid_file, log_dir, log_file, name] =
+            values;
         let autocreate =
             if no_autocreate.is_empty() { "" } else { "-Dzookeeper.datadir.autocreate=false" };
         let jmx =
             if jmx_port.is_empty() { "" } else { "-Dcom.sun.management.jmxremote.port=JMXPORT" };
         let path = |text: String| (!text.is_empty()).then(|| text.into());
         Ok(Environment {
-            jvm_flags: format!("{flags} {server_flags} {jmx} {autocreate}"),
+            jvm_flags: format!("{server_flags} {flags} {jmx} {autocreate}"),
             pid_file: path(pid_file),
             log_dir: path(log_dir),
+            log_file: path(log_file),
+            config_name: path(name),
         })
     }
 }
@@ -189,7 +281,7 @@ fn plain_address(config: &Config) -> Option<String> {
 }
 
 /// Starts a server in the background, and waits until its port is open.
-fn start(path: &Path, config: &Config, pid_file: &Path, log: &Path) -> Result<(), Failure> {
+fn start(mut server: Command, config: &Config, pid_file: &Path, log: &Path) -> Result<(), Failure> {
     if let Some(pid) = running(pid_file) {
         return Err(Failure::Failed(format!(
             "the server runs already, as process {}",
@@ -197,16 +289,14 @@ fn start(path: &Path, config: &Config, pid_file: &Path, log: &Path) -> Result<()
         )));
     }
     let address = plain_address(config).filter(|address| TcpStream::connect(address).is_err());
-    let spawn = || {
+    let mut spawn = || {
         [log, pid_file].iter().filter_map(|path| path.parent()).try_for_each(fs::create_dir_all)?;
         let output = fs::File::options().create(true).append(true).open(log)?;
-        let mut command = Command::new(std::env::current_exe()?);
-        command.arg0("jangada").arg("zookeeper").arg(path).process_group(0).stdin(Stdio::null());
-        let child = command.stdout(output.try_clone()?).stderr(output).spawn()?;
+        server.process_group(0).stdin(Stdio::null());
+        let child = server.stdout(output.try_clone()?).stderr(output).spawn()?;
         fs::write(pid_file, child.id().to_string()).map(|()| child)
     };
-    let mut child = spawn()
-        .map_err(|error| Failure::Failed(format!("the server cannot be started: {error}")))?;
+    let mut child = spawn().map_err(cannot_start)?;
     // Without a port to look at, a server counts as started if it survives for a moment.
     let (began, limit) =
         (Instant::now(), if address.is_some() { PROCESS_TIMEOUT } else { WORD_TIMEOUT });

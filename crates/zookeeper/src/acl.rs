@@ -344,7 +344,7 @@ fn permissions_of<'e>(entries: impl Iterator<Item = &'e AclEntry>) -> i32 {
     entries.fold(0, |permissions, entry| permissions | entry.permissions)
 }
 
-fn is_anyone(entry: &AclEntry) -> bool {
+pub(crate) fn is_anyone(entry: &AclEntry) -> bool {
     entry.scheme == "world" && entry.id == "anyone"
 }
 

@@ -11,7 +11,7 @@
 //! | `state` | the replicated state, and its commands | no |
 //! | [`service`] | a member's connections: pipelines, watches, the expiry of sessions | no |
 //! | `machine` | the state machine that the library drives | its trait |
-//! | `import` | ZooKeeper's snapshots and log | files |
+//! | `import` | ZooKeeper's folders, snapshots and log | files, through a trait |
 //! | `config` | `zoo.cfg` | files |
 //! | `member` | founding, joining, and the tasks beside the clients | yes |
 //! | `front` | the sockets of clients, the four-letter words, HTTP | yes |
@@ -36,6 +36,7 @@ pub use front::VERSION;
 pub use import::{ImportError, check_files};
 pub use machine::Machine;
 pub use member::RunError;
+pub use member::hand_back::{HandBack, hand_back};
 pub use server::run;
 
 /// How ZooKeeper's servers found and change their ensemble, without sockets or files, so that the
@@ -46,4 +47,14 @@ pub mod joining {
     pub use crate::member::roster::{HasEnsemble, Roster};
     pub use crate::member::server_of;
     pub use crate::member::servers::{POLICY, Servers};
+}
+
+/// How a server moves in from ZooKeeper and back out, for the simulator too.
+pub mod moving {
+    pub use crate::import::{Content, FileKind, FileSystem, Files, LocalFiles, Trust};
+    pub use crate::member::TreeApplication;
+    pub use crate::member::first_tree::Restore;
+    pub use crate::member::folder::Identity;
+    pub use crate::member::moving::{Mover, arrive};
+    pub use crate::state::{FirstTree, Origin, Position};
 }

@@ -1,6 +1,7 @@
 //! The state machine that the library drives.
 
 use std::io::Read;
+use std::time::Instant;
 
 use jangada::raw::{
     ApplyResult, Entry, Placement, SnapshotError, SnapshotSupport, StateMachine, View,
@@ -62,7 +63,12 @@ impl StateMachine for Machine {
     }
 
     fn view(&self) -> View {
-        self.service.with(|service| service.state().view())
+        let view = self.service.with(|service| service.state().view());
+        let snapshots = self.service.with(|service| service.measurements.snapshots.clone());
+        View::new(move |out| {
+            let began = Instant::now();
+            view.write_to(out).inspect(|()| snapshots.observe_ms(began.elapsed()))
+        })
     }
 
     fn load(&mut self, input: &mut dyn Read) -> Result<(), SnapshotError> {
@@ -70,5 +76,18 @@ impl StateMachine for Machine {
         // The previous state is freed outside the lock.
         drop(self.service.with(|service| service.replace_state(state)));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::service::Settings;
+
+    #[test]
+    fn a_written_snapshot_counts_in_snapshottime() {
+        let machine = Machine::new(Shared::new(Settings::default(), 1));
+        machine.view().write_to(&mut std::io::sink()).expect("the sink takes all");
+        assert_eq!(machine.service.with(|service| service.measurements.snapshots.get().count), 1);
     }
 }

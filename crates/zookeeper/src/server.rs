@@ -21,7 +21,7 @@ use jangada::raw::{self, Inbox, InitialClusterState, Opened, PeerTransport, Queu
 use jangada::{Index, NodeError, StartError, StopReason};
 use jangada_listen::{ConnectionSlot, Limiter, Limits, Security, Server, ShutdownSignal};
 use jangada_ops::audit::AuditLog;
-use jangada_ops::joining::{Arrival, EventKind, Holdings, Rival, Source, Verdict};
+use jangada_ops::joining::{EventKind, Holdings, Rival, Source, Verdict};
 use jangada_ops::{
     LeaderCallRouter, LocalMember, LocalMemberOptions, Metrics, Monitored, Signals, Spawn, Startup,
     TokioRuntime, cluster_tasks,
@@ -33,15 +33,17 @@ use tokio::task::{LocalSet, spawn_local};
 use crate::config::{Address, Config, ServerFiles, Tls};
 use crate::ensemble;
 use crate::front::{CONNECTION_BYTES, Protocol, ZooKeeperFront};
-use crate::import::{Files, Position};
+use crate::import::{Files, LocalFiles};
 use crate::machine::Machine;
+use crate::member::first_tree::Restore;
 use crate::member::folder::{Folder, Identity};
+use crate::member::hand_back::Requests;
+use crate::member::moving::{Mover, arrive};
 use crate::member::roster::Roster;
 use crate::member::servers::{self, Servers, name_of};
-use crate::member::{
-    Context, RunError, TreeApplication, first_tree, founding, random, server_of, tasks,
-};
+use crate::member::{Context, RunError, TreeApplication, first_tree, random, server_of, tasks};
 use crate::service::{Shared, TAG_TOUCHES};
+use crate::state::FirstTree;
 
 /// How many connections may wait to be accepted. The number is large because all clients of a
 /// failed server reconnect at once.
@@ -66,6 +68,8 @@ enum Next {
 struct Process {
     folder: Folder,
     files: ServerFiles,
+    /// ZooKeeper's folders `version-2`.
+    zookeeper: Files,
     servers: Servers,
     security: Arc<PeerSecurity>,
     audit_log: Option<AuditLog>,
@@ -86,6 +90,9 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     jangada_listen::raise_open_files_limit();
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let folder = Folder::open(&config.data_dir, &config.log_dir)?;
+    if folder.identity()?.is_none() {
+        config.check_restore()?;
+    }
     let name = name_of(config.id);
     let audit_log = config.audit.clone().map(|settings| AuditLog::open(settings, &name));
     let audit_log = audit_log.transpose().map_err(RunError::AuditLog)?;
@@ -97,9 +104,11 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut signals = runtime.block_on(async { Signals::open() })?;
     let security = Arc::new(servers::security(config.peer_tls.as_ref())?);
+    let (data_dir, log_dir) = (config.data_dir.canonicalize()?, config.log_dir.canonicalize()?);
     let process = Process {
         folder,
         files: ServerFiles::of(&config),
+        zookeeper: Files::new(LocalFiles, &data_dir, &log_dir, config.trust),
         servers: Servers::over_tcp(&config, &security, audit_log.clone()),
         security,
         audit_log: audit_log.clone(),
@@ -141,6 +150,7 @@ async fn run_once(
         servers: servers.clone(),
         security: Arc::clone(&process.security),
         is_checked: AtomicBool::new(false),
+        has_moved_in: AtomicBool::new(false),
         limiter: Limiter::new(&process.limits),
         metrics: Arc::new(Metrics::default()),
         audit_log: process.audit_log.clone(),
@@ -155,8 +165,7 @@ async fn run_once(
     drop(bind_own(config, |own| own.peer_port)?);
     let election_port = bind_own(config, |own| own.election_port)?;
     let mut ports = Ports::open(&context, &process.clients)?;
-    let position = Files::new(&config.data_dir, &config.log_dir, config.verification).position()?;
-    check_data(config, folder, identity.as_ref(), position)?;
+    let identity = check_data(config, process, identity)?;
     spawn(&context, async |context| tasks::follow_health(&context).await);
 
     let listener =
@@ -166,8 +175,8 @@ async fn run_once(
     let waiting = async {
         match (rival, identity) {
             (Some(rival), _) => servers.joiner.stand_by(&rival).await,
-            (None, Some(identity)) => return Ok(Some(identity)),
-            (None, None) => return join(config, process, position).await.map(Some),
+            (None, Some(identity)) => return Ok(Some((identity, None))),
+            (None, None) => return join(config, process).await.map(Some),
         }
         Ok(None)
     };
@@ -189,28 +198,20 @@ async fn run_once(
 }
 
 /// Waits as a newcomer until this server is admitted or has founded a cluster, and saves its
-/// identity. `position` is the end of ZooKeeper's own data, if there is any.
+/// identity. Returns what [`arrive`] does.
 async fn join(
     config: &Config,
-    Process { folder, files, servers, .. }: &Process,
-    position: Option<Position>,
-) -> Result<Identity, RunError> {
-    let imported = |Position { epoch, zxid }| Source::Import { epoch, index: zxid };
-    let source = match config.restore_from {
-        Some(_) => Source::Backup,
-        None => position.map_or(Source::Empty, imported),
-    };
+    Process { folder, files, zookeeper, servers, .. }: &Process,
+) -> Result<(Identity, Option<FirstTree>), RunError> {
     let holdings = || Holdings {
-        source,
+        source: if config.restore_from.is_some() { Source::Backup } else { Source::Empty },
+        is_reading: false,
         has_old_data: folder.has_former_data(),
-        never_starts_empty: !config.may_start_empty && !config.data_dir.join(INITIALIZE).exists(),
+        // A fence shows that this server has had data.
+        never_starts_empty: (!config.may_start_empty || zookeeper.is_fenced())
+            && !config.data_dir.join(INITIALIZE).exists(),
     };
-    servers.declare(&config.ensemble);
-    let admission = match servers.joiner.wait(holdings).await? {
-        Arrival::Admitted(admission) => admission,
-        Arrival::Founds(census) => founding::found(servers, &config.ensemble, &census).await?,
-    };
-    let identity = Identity::new(admission, position)?;
+    let (identity, tree) = arrive(servers, &config.ensemble, zookeeper, holdings).await?;
     if !identity.terms.is_founder
         && servers.follows_reconfigs(&config.ensemble, identity.ensemble())
     {
@@ -218,37 +219,36 @@ async fn join(
     }
     folder.discard()?;
     folder.save(&identity)?;
-    Ok(identity)
+    Ok((identity, tree))
 }
 
-/// Fails if the data does not fit the configuration, or if ZooKeeper has written more since Jangada
-/// took over. `position` is the end of ZooKeeper's own data, if there is any.
+/// Returns the `identity`, unless its member has handed the tree back. Fails if the data does not
+/// fit the configuration, or if ZooKeeper has written more since Jangada took over.
 fn check_data(
     config: &Config,
-    folder: &Folder,
-    identity: Option<&Identity>,
-    position: Option<Position>,
-) -> Result<(), RunError> {
-    let Some(Identity { admission, moved_from, .. }) = identity else {
+    Process { folder, zookeeper, .. }: &Process,
+    identity: Option<Identity>,
+) -> Result<Option<Identity>, RunError> {
+    let Some(identity) = identity else {
         return match config.force_new_cluster {
             true => Err(folder.unusable("--force-new-cluster needs a server that has data")),
-            false => Ok(()),
+            false => Ok(None),
         };
     };
     if let Some(owner) =
-        admission.members.member.map(server_of).filter(|server| *server != config.id)
+        identity.admission.members.member.map(server_of).filter(|server| *server != config.id)
     {
         return Err(folder
             .unusable(format!("it holds the data of server.{owner}, but myid is {}", config.id)));
     }
-    if position > *moved_from {
-        return Err(folder.unusable(
-            "ZooKeeper has run here since Jangada took over, so the two have different data; on \
-             all servers, move this folder away to continue with ZooKeeper's data, or the \
-             folders version-2 to continue with Jangada's",
-        ));
+    if !identity.is_retired(zookeeper)? {
+        return Ok(Some(identity));
     }
-    Ok(())
+    if config.force_new_cluster {
+        return Err(folder.unusable("its tree was handed back; leave --force-new-cluster out"));
+    }
+    tracing::warn!("this server has handed its tree back to ZooKeeper, and now moves in again");
+    folder.retire().map(|()| None)
 }
 
 /// Runs the member and its tasks until a signal arrives, the member fails or must not go on, its
@@ -256,12 +256,12 @@ fn check_data(
 async fn run_member(
     ports: &mut Ports,
     process: &Process,
-    identity: Identity,
+    (identity, tree): (Identity, Option<FirstTree>),
     election_port: Option<PeerListener>,
     signals: &mut Signals,
 ) -> Result<Next, RunError> {
     const REMOVED: &str = "this member was removed";
-    let Process { folder, files, servers, .. } = process;
+    let Process { folder, servers, .. } = process;
     let context = &Arc::clone(&ports.context);
     let config = &context.config;
     servers.declare_at_start(&config.ensemble, identity.ensemble());
@@ -283,12 +283,7 @@ async fn run_member(
             let Context { servers, config, .. } = &*context;
             Roster { member: context.member(), servers, file: &config.ensemble }.run().await;
         });
-        first_tree::ensure(context, folder, &identity).await?;
-        // As in ZooKeeper, the file allows one first start. Most servers have none.
-        let _ = std::fs::remove_file(config.data_dir.join(INITIALIZE));
-        let listen = |address: &Address| ports.listen_for_clients(address);
-        tasks::follow_ensemble(context, (folder, files), identity.clone(), listen).await;
-        Ok(None)
+        serve(ports, process, &identity, tree).await.map(|()| None)
     };
     let (mut has_given_up, mut verdict, mut next) = (false, None, Ok(Next::Restart));
     let mut ended = None;
@@ -322,6 +317,40 @@ async fn run_member(
         (Ok(()), None) if has_given_up && last == Index(0) => start_over(process, last, ""),
         (Ok(()), None) => next,
     }
+}
+
+/// Moves the member in, and then follows its ensemble until the tree is handed back. Returns only
+/// if a reconfig has changed this server's ports for peers.
+async fn serve(
+    ports: &mut Ports,
+    Process { folder, files, zookeeper, servers, .. }: &Process,
+    identity: &Identity,
+    tree: Option<FirstTree>,
+) -> Result<(), RunError> {
+    let context = &Arc::clone(&ports.context);
+    let config = &context.config;
+    let restore = config.restore_from.clone().map(|location| -> Restore {
+        let (config, scratch) = (config.clone(), folder.path().join("restoring"));
+        Arc::new(move || {
+            first_tree::download(&first_tree::repository(&config, &location)?, &scratch)
+        })
+    });
+    let mover = Mover { member: context.member(), servers, files: zookeeper, identity, restore };
+    let requests = Requests::open(config, &mover);
+    mover.move_in(tree).await?;
+    context.has_moved_in.store(true, Ordering::Relaxed);
+    // As in ZooKeeper, the file allows one first start. Most servers have none.
+    let _ = std::fs::remove_file(config.data_dir.join(INITIALIZE));
+    let listen = |address: &Address| ports.listen_for_clients(address);
+    let mut identity = identity.clone();
+    let zxid = tokio::select! {
+        () = tasks::follow_ensemble(context, (folder, files), &mut identity, listen) => return Ok(()),
+        zxid = requests.serve_until_closed() => zxid,
+    };
+    identity.closed_at = Some(zxid);
+    folder.save(&identity)?;
+    tokio::join!(mover.hand_back(), requests.report());
+    Ok(())
 }
 
 /// Turns this server into a newcomer again. `last` is the last index in its log: an empty log is
@@ -384,7 +413,11 @@ fn open(
     node.options.heartbeat_interval_us = node.options.election_timeout_us / HEARTBEATS;
     node.options.leader_wait_us += 2 * node.options.election_timeout_us;
     let metrics = Arc::clone(&context.metrics);
-    node.sync_observer = Some(Box::new(move |took, bytes| metrics.note_sync(took, bytes)));
+    let syncs = context.service.with(|service| service.measurements.syncs.clone());
+    node.sync_observer = Some(Box::new(move |took, bytes| {
+        metrics.note_sync(took, bytes);
+        syncs.observe_ms(took);
+    }));
     let cluster_id = node.cluster;
     let id = node.id;
     let request_timeout = Duration::from_micros(node.options.leader_wait_us);
@@ -415,7 +448,8 @@ fn open(
         request_timeout,
         retry_bytes_max: 0,
     };
-    let application = TreeApplication::new(context, opened.handle());
+    let application =
+        TreeApplication::new(context.service.clone(), opened.handle(), config.memory_limit);
     context.node_metrics.get_or_init(|| opened.metrics());
     context.member.get_or_init(|| LocalMember::new(options, application, TokioRuntime));
     Ok(opened)

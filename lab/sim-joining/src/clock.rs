@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use jangada_ops::Runtime;
-use jangada_sim::runtime::executor::{now_us, timeout, with};
+use jangada_sim::runtime::executor::{now_us, one_in, sleep_between, timeout, with};
+
+/// How long work on another thread takes: mostly a moment, and seconds for a large tree.
+const WORK_US: [(u64, u64); 2] = [(100, 20_000), (20_000, 4_000_000)];
 
 /// The simulated time and chance, for the shipped code.
 #[derive(Clone, Copy, Debug)]
@@ -15,6 +18,14 @@ impl Runtime for SimClock {
         F: Future<Output: Send> + Send,
     {
         timeout(after, future).await
+    }
+
+    async fn compute<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
+        sleep_between(WORK_US[usize::from(one_in(4))]).await;
+        let result = work();
+        // The process may end before it learns the result.
+        sleep_between(WORK_US[0]).await;
+        result
     }
 
     fn draw_secret(&self, secret: &mut [u8]) -> std::io::Result<()> {

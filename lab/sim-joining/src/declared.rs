@@ -81,6 +81,7 @@ async fn wait(process: &Process) -> InitialClusterState {
     process.vacate(None);
     let holdings = || Holdings {
         source: Source::Empty,
+        is_reading: false,
         has_old_data: world.at(*machine, |server| server.volume.has_former),
         never_starts_empty: process.never_starts_empty(),
     };

@@ -5,17 +5,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join;
-use jangada::raw::InitialClusterState;
+use jangada::raw::{Handle, InitialClusterState, StateMachine};
 use jangada::{Index, StopReason};
 use jangada_ops::joining::{Arrival, Holdings, Source, Verdict};
 use jangada_sim::runtime::executor::{Spawner, first, sleep};
+use jangada_sim::runtime::network::Listener;
 use jangada_zookeeper::joining::{
     Ensemble, HasEnsemble, POLICY, Roster, ServerId, Servers, Terms, found,
 };
 
 use crate::clock::SimClock;
 use crate::ledger::Command;
-use crate::member::Ended;
+use crate::member::{Ended, Settings};
 use crate::process::{Outcome, Process, SimMember, propose};
 use crate::watch::SimSite;
 use crate::world::{Data, File, List, Name, World, machine_at, url_of};
@@ -26,9 +27,10 @@ const TICK: Duration = Duration::from_millis(100);
 /// After this time a new member without any entry becomes a newcomer again.
 const FOUNDING_TIME: Duration = Duration::from_secs(10);
 
-struct ZooKeeper {
-    process: Process,
-    servers: Servers<SimSite, SimClock>,
+pub(crate) struct ZooKeeper {
+    pub(crate) process: Process,
+    pub(crate) servers: Servers<SimSite, SimClock>,
+    _visits: Option<Rc<Listener>>,
     /// What the files list, or would list if they could be written.
     file: RefCell<File>,
 }
@@ -56,41 +58,68 @@ pub(crate) fn file_of(ensemble: &Ensemble) -> File {
 
 /// Runs a server until it exits.
 pub(crate) async fn run(world: &Rc<World>, spawner: Spawner) {
-    let process = Process::new(world, spawner, POLICY);
-    let (name, file) = world.at(process.machine, |server| (server.name, server.file.clone()));
-    let _visits = (!file.list.is_empty()).then(|| process.receive_visits());
-    let (joiner, own, has_reconfig) =
-        (process.joiner.clone(), name as ServerId, world.has_reconfig);
-    let servers = Servers { joiner, own, has_tls: false, has_reconfig };
-    let server = ZooKeeper { process, servers, file: RefCell::new(file) };
+    let server = ZooKeeper::new(world, spawner);
     loop {
-        let file = ensemble_of(&server.file.borrow());
+        let file = server.listed();
         if server.process.data().is_none() {
             server.wait(&file).await;
         }
         let (outcome, last) = server.run_member(&file).await;
         server.process.close(&outcome);
+        if !server.goes_on(outcome, last).await {
+            return;
+        }
+    }
+}
+
+/// Completes if no leader reaches a new member.
+pub(crate) async fn give_up<M: StateMachine>(handle: &Handle<M>) -> Outcome {
+    sleep(FOUNDING_TIME).await;
+    if handle.with_status(|it| it.last > Index(0) || it.soft_state.leader.is_some()) {
+        std::future::pending().await
+    }
+    Outcome::HasGivenUp
+}
+
+impl ZooKeeper {
+    pub(crate) fn new(world: &Rc<World>, spawner: Spawner) -> ZooKeeper {
+        let process = Process::new(world, spawner, POLICY);
+        let (name, file) = world.at(process.machine, |server| (server.name, server.file.clone()));
+        let _visits = (!file.list.is_empty()).then(|| process.receive_visits());
+        let (joiner, own, has_reconfig) =
+            (process.joiner.clone(), name as ServerId, world.has_reconfig);
+        let servers = Servers { joiner, own, has_tls: false, has_reconfig };
+        ZooKeeper { process, servers, _visits, file: RefCell::new(file) }
+    }
+
+    /// The servers in the file.
+    pub(crate) fn listed(&self) -> Ensemble {
+        ensemble_of(&self.file.borrow())
+    }
+
+    /// Prepares for the next run after a member whose log ends at `last`; false if there is none.
+    pub(crate) async fn goes_on(&self, outcome: Outcome, last: Index) -> bool {
         match outcome {
             Outcome::Verdict(Verdict::Contested(rival)) => {
-                server.servers.joiner.stand_by(&rival).await;
+                self.servers.joiner.stand_by(&rival).await;
             }
             Outcome::Verdict(_)
             | Outcome::HasGivenUp
             | Outcome::Ended(Ended::Stopped(StopReason::Removed(_) | StopReason::Wiped { .. })) => {
                 let reason = "waiting to be added again".to_owned();
-                server.process.vacate((last > Index(0)).then_some(reason));
+                self.process.vacate((last > Index(0)).then_some(reason));
             }
-            Outcome::Ended(_) => return,
+            Outcome::Ended(_) => return false,
         }
+        true
     }
-}
 
-impl ZooKeeper {
     /// Waits as a newcomer, and creates the files of its member.
     async fn wait(&self, file: &Ensemble) {
         let Process { world, machine, joiner, .. } = &self.process;
         let holdings = || Holdings {
             source: Source::Empty,
+            is_reading: false,
             has_old_data: world.at(*machine, |server| server.volume.has_former),
             never_starts_empty: self.process.never_starts_empty(),
         };
@@ -111,13 +140,12 @@ impl ZooKeeper {
         self.process.create(Data::new(admission.members, Some(terms)));
     }
 
-    /// Returns why the member has ended, and the last index in its log.
-    async fn run_member(&self, file: &Ensemble) -> (Outcome, Index) {
+    /// Declares the servers for a member's start, and returns its settings.
+    pub(crate) fn prepare(&self, file: &Ensemble, data: &Data) -> Settings {
         let ZooKeeper { process, servers, .. } = self;
-        let data = process.data().expect("the server has data by now");
-        let terms = data.terms.clone().expect("ZooKeeper's servers keep their terms");
+        let terms = data.terms.as_ref().expect("ZooKeeper's servers keep their terms");
         servers.declare_at_start(file, &terms.ensemble);
-        let mut settings = process.settings(&data);
+        let mut settings = process.settings(data);
         if terms.is_founder {
             settings.peers.initial_cluster_state = InitialClusterState::Bootstrap;
         }
@@ -128,7 +156,15 @@ impl ZooKeeper {
         let others = listed.iter().chain(&stored).filter(|(name, _)| **name != own);
         settings.peers.seeds = others.map(|(_, machine)| url_of(*machine)).collect();
         settings.visits.take_if(|_| listed.is_empty());
-        let opened = match process.open(&data, settings) {
+        settings
+    }
+
+    /// Returns why the member has ended, and the last index in its log.
+    async fn run_member(&self, file: &Ensemble) -> (Outcome, Index) {
+        let ZooKeeper { process, servers, .. } = self;
+        let data = process.data().expect("the server has data by now");
+        let terms = data.terms.clone().expect("ZooKeeper's servers keep their terms");
+        let opened = match process.open(&data, self.prepare(file, &data)) {
             Ok(opened) => opened,
             Err(ended) => return (Outcome::Ended(ended), Index(1)),
         };
@@ -139,17 +175,7 @@ impl ZooKeeper {
         };
         let roster = Roster { member, servers, file };
         let duties = async { join(serving, roster.run()).await.0 };
-        let giving_up = async {
-            sleep(FOUNDING_TIME).await;
-            if member
-                .handle()
-                .with_status(|it| it.last > Index(0) || it.soft_state.leader.is_some())
-            {
-                std::future::pending().await
-            }
-            Outcome::HasGivenUp
-        };
-        let outcome = first(process.run(opened, duties), giving_up).await;
+        let outcome = first(process.run(opened, duties), give_up(member.handle())).await;
         (outcome, member.handle().status().last)
     }
 

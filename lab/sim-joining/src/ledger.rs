@@ -14,6 +14,7 @@ use jangada::raw::{
 use jangada_ops::prometheus::Exposition;
 use jangada_ops::{Application, Published, Usage};
 use jangada_zookeeper::joining::{Ensemble, HasEnsemble, server_of};
+use jangada_zookeeper::moving::Origin;
 use serde::{Deserialize, Serialize};
 
 use crate::world::Kind;
@@ -116,6 +117,10 @@ impl StateMachine for Ledger {
 }
 
 impl HasEnsemble for LedgerApplication {
+    fn origin(&self) -> Origin {
+        Origin::Empty
+    }
+
     fn ensemble(&self) -> Option<(Arc<Ensemble>, i64)> {
         self.ledger.state().ensemble.clone().map(|(ensemble, zxid)| (Arc::new(ensemble), zxid))
     }
@@ -139,7 +144,7 @@ impl<M: StateMachine> Application for LedgerApplication<M> {
                 let all = self.ledger.state().published.clone();
                 all.into_iter().map(|(id, (_, serves))| published(id, serves)).collect()
             }
-            Kind::Ensemble => {
+            Kind::Ensemble | Kind::Move => {
                 self.handle.members().iter().map(|member| published(member.id.0, false)).collect()
             }
         }
@@ -150,7 +155,7 @@ impl<M: StateMachine> Application for LedgerApplication<M> {
             Kind::Declared => {
                 self.ledger.state().published.get(&member).cloned().unwrap_or_default().0
             }
-            Kind::Ensemble => self.kind.name(server_of(NodeId(member)).into()),
+            Kind::Ensemble | Kind::Move => self.kind.name(server_of(NodeId(member)).into()),
         }
     }
 

@@ -1,7 +1,8 @@
-//! The simulator's worlds `joining` and `ensemble`: one cluster, whatever the operator does.
+//! The worlds `joining`, `ensemble` and `move`: one cluster, whatever the operator does.
 //!
 //! Each server runs the shipped host, log, peer table, handshake and joining. `joining` has the
 //! policy and the reconciler of `jangada server`, and `ensemble` those of `jangada zookeeper`.
+//! `move` adds ZooKeeper's files and the shipped tree.
 //!
 //! | part | responsible for |
 //! |---|---|
@@ -12,6 +13,8 @@
 //! | `declared`, `ensemble` | the life of each kind of server |
 //! | `operator` | the operator's steps and mistakes |
 //! | `checks` | what must hold, and the mistakes that excuse a loss |
+//! | `folders`, `seat` | ZooKeeper's files in memory, and the other state of `move` |
+//! | `moving` | the servers, the operator and the checks of `move` |
 //! | `report` | the log and the result of a run |
 //! | `watch` | visits, and the part of [`joining`] that the servers of the other worlds run |
 
@@ -19,11 +22,14 @@ mod checks;
 mod clock;
 mod declared;
 mod ensemble;
+mod folders;
 mod ledger;
 mod member;
+mod moving;
 mod operator;
 mod process;
 mod report;
+mod seat;
 mod watch;
 mod world;
 
@@ -43,6 +49,10 @@ pub struct JoiningScenario;
 /// The scenario `ensemble`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct EnsembleScenario;
+
+/// The scenario `move`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MoveScenario;
 
 impl Scenario for JoiningScenario {
     fn name(&self) -> &'static str {
@@ -69,5 +79,19 @@ impl Scenario for EnsembleScenario {
 
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
         report::run(plan, Kind::Ensemble)
+    }
+}
+
+impl Scenario for MoveScenario {
+    fn name(&self) -> &'static str {
+        "move"
+    }
+
+    fn about(&self) -> &'static str {
+        "the move from ZooKeeper's files, and the way back; runs until both are done"
+    }
+
+    fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
+        report::run(plan, Kind::Move)
     }
 }

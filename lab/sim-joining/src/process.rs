@@ -3,11 +3,11 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use jangada::raw::{InitialClusterState, MemberAddress};
+use jangada::raw::{Handle, InitialClusterState, MemberAddress};
 use jangada_net::TransportLimits;
 use jangada_net::handshake::NEWEST_VERSION;
 use jangada_ops::joining::{EventKind, Joiner, Journal, Policy, Reception, Verdict};
-use jangada_ops::{LeaderCallRouter, LocalMember, Spawn, cluster_tasks};
+use jangada_ops::{Application, LeaderCallRouter, LocalMember, Spawn, cluster_tasks};
 use jangada_sim::runtime::PeerSettings;
 use jangada_sim::runtime::executor::{
     Machine, Scope, Spawner, first, now_us, random, sleep_between,
@@ -21,7 +21,7 @@ use crate::watch::{SimSite, host, visits_of};
 use crate::world::{Data, Purpose, World, url_of};
 
 /// The pause between two writes of a server's client.
-const WRITE_US: (u64, u64) = (1_000, 600_000);
+pub(crate) const WRITE_US: (u64, u64) = (1_000, 600_000);
 
 pub(crate) type SimMember = LocalMember<LedgerApplication, SimClock>;
 
@@ -34,8 +34,8 @@ pub(crate) struct Process {
 }
 
 /// A member that has been opened.
-pub(crate) struct Opened {
-    pub(crate) member: SimMember,
+pub(crate) struct Opened<A: Application = LedgerApplication> {
+    pub(crate) member: LocalMember<A, SimClock>,
     pub(crate) router: LeaderCallRouter,
     running: Running,
     scope: Scope,
@@ -120,23 +120,36 @@ impl Process {
     }
 
     pub(crate) fn open(&self, data: &Data, settings: Settings) -> Result<Opened, Ended> {
-        let (world, machine) = (Rc::clone(&self.world), self.machine);
-        let (cluster_id, ledger) = (settings.cluster, Ledger::default());
+        let (ledger, kind) = (Ledger::default(), self.world.kind);
+        let application = |handle| LedgerApplication { ledger: ledger.clone(), handle, kind };
+        let opened = self.open_with(data, settings, ledger.clone(), application)?;
+        self.world.at(self.machine, |it| it.member = Some((opened.member.clone(), now_us())));
+        Ok(opened)
+    }
+
+    /// Opens a member with any state machine.
+    pub(crate) fn open_with<A: Application>(
+        &self,
+        data: &Data,
+        settings: Settings,
+        state_machine: A::Machine,
+        application: impl FnOnce(Handle<A::Machine>) -> A,
+    ) -> Result<Opened<A>, Ended> {
+        let (world, machine, cluster_id) = (Rc::clone(&self.world), self.machine, settings.cluster);
         let place = (&self.world.network, machine, &data.disk);
         let rolled_back = move |witness| world.checks.rolled_back(&world, machine, witness);
-        let (running, handle) = member::open(settings, place, ledger.clone(), rolled_back)?;
+        let (running, handle) = member::open(settings, place, state_machine, rolled_back)?;
         tracing::info!(member = %data.id(), cluster = format!("{cluster_id:x}"), "opened the log");
-        let application = LedgerApplication { ledger, handle, kind: self.world.kind };
-        let member = host(&self.joiner, cluster_id, application, self.world.options);
-        self.world.at(machine, |server| server.member = Some((member.clone(), now_us())));
+        let application = application(handle.clone());
+        let member = host(&self.joiner, cluster_id, (application, handle), self.world.options);
         let (router, scope) = (LeaderCallRouter::default(), Scope::on(machine));
         Ok(Opened { member, router, running, scope })
     }
 
     /// Runs a member until it must stop. `duties` begin once it has passed its check at the start.
-    pub(crate) async fn run(
+    pub(crate) async fn run<A: Application>(
         &self,
-        opened: Opened,
+        opened: Opened<A>,
         duties: impl Future<Output = Outcome>,
     ) -> Outcome {
         let Opened { member, mut router, mut running, scope } = opened;
@@ -160,9 +173,13 @@ impl Process {
     /// Checks why a member has ended, and closes its files.
     pub(crate) fn close(&self, outcome: &Outcome) {
         self.world.checks.ended(&self.world, self.machine, outcome);
+        self.close_files();
+    }
+
+    pub(crate) fn close_files(&self) {
         self.world.at(self.machine, |server| {
             server.volume.data.iter().for_each(|data| data.disk.kill_process());
-            (server.member, server.serves) = (None, false);
+            (server.member, server.seat.member, server.serves) = (None, None, false);
         });
     }
 

@@ -9,15 +9,15 @@ use std::sync::{Arc, Mutex};
 use jangada::NodeId;
 use jangada_sim::fault_injector::FaultInjector;
 use jangada_sim::panics::{caught, take_last};
-use jangada_sim::runtime::executor::{self, Executor, Machine, Scope};
+use jangada_sim::runtime::executor::{self, Executor, Machine, Scope, Spawner};
 use jangada_sim::world::timeline::{Timeline, Who};
 use jangada_sim::{Failure, Held, Plan, Report};
 use tracing::field::Field;
 use tracing::{Level, Metadata, Subscriber, span};
 
-use crate::HAPPENED;
 use crate::operator::Operator;
 use crate::world::{Kind, Server, World};
+use crate::{HAPPENED, declared, ensemble, moving};
 
 /// How many times longer than planned the operator works. Each step takes several seconds.
 const DURATION_TIMES: u64 = 12;
@@ -37,12 +37,14 @@ fn simulate(plan: &Plan, kind: Kind) -> Result<Held, Box<Failure>> {
     let log = Arc::new(Log::default());
     let guard = (plan.lines_max > 0).then(|| tracing::subscriber::set_default(Arc::clone(&log)));
     let (world, scope, is_done) = (World::new(plan, kind), Scope::on(0), Rc::new(Cell::new(false)));
-    scope.spawn(Rc::clone(&world).supervise());
-    let operator =
-        Operator::run(Rc::clone(&world), plan.members, DURATION_TIMES * plan.duration_us);
-    let done = Rc::clone(&is_done);
+    scope.spawn(Rc::clone(&world).supervise(live));
+    let (own, done) = (Rc::clone(&world), Rc::clone(&is_done));
+    let (size, until_us) = (plan.members, DURATION_TIMES * plan.duration_us);
     scope.spawn(async move {
-        operator.await;
+        match kind {
+            Kind::Declared | Kind::Ensemble => Operator::run(own, size, until_us).await,
+            Kind::Move => moving::operator::run(own, size).await,
+        }
         done.set(true);
     });
     let is_over = || is_done.get() || world.checks.violation.borrow().is_some();
@@ -62,6 +64,14 @@ fn simulate(plan: &Plan, kind: Kind) -> Result<Held, Box<Failure>> {
         drop(scope);
     });
     result
+}
+
+async fn live(world: &Rc<World>, spawner: Spawner) {
+    match world.kind {
+        Kind::Declared => declared::run(world, spawner).await,
+        Kind::Ensemble => ensemble::run(world, spawner).await,
+        Kind::Move => moving::server::run(world, spawner).await,
+    }
 }
 
 fn held(world: &World) -> Held {
@@ -104,8 +114,10 @@ fn failure(world: &World, log: &Log, (invariant, reason): (String, String)) -> B
 }
 
 fn describe(machine: Machine, server: &Server) -> Option<String> {
-    let state = match (&server.member, &server.reception) {
-        (Some((member, _)), _) => member.handle().with_status(|status| {
+    let status = server.member.as_ref().map(|(member, _)| member.handle().status());
+    let status = status.or(server.seat.member.as_ref().map(|member| member.handle().status()));
+    let state = match (status, &server.reception) {
+        (Some(status), _) => {
             let names = |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>();
             format!(
                 "member {}, {:?} in term {}, applied #{} of #{}, voters {:?}, learners {:?}, \
@@ -120,7 +132,7 @@ fn describe(machine: Machine, server: &Server) -> Option<String> {
                 status.is_recovering,
                 server.serves,
             )
-        }),
+        }
         (None, Some(reception)) => reception.reason(),
         (None, None) => "down".to_owned(),
     };

@@ -11,7 +11,7 @@ use jangada_net::visit::{Credentials, Reception as _, Visits};
 use jangada_ops::joining::{
     self, Declaration, Declared, Holdings, Joiner, Journal, Policy, Reception, Site, Verdict,
 };
-use jangada_ops::{Cluster, LocalMember, LocalMemberOptions, Startup};
+use jangada_ops::{Application, Cluster, LocalMember, LocalMemberOptions, Startup};
 use jangada_sim::application::joining::{DeclaredServer, DeclaredServers, Joining, Server, Task};
 use jangada_sim::runtime::executor::{Spawner, first, sleep, timeout};
 use jangada_sim::runtime::network::{Listener, Network, Service};
@@ -77,13 +77,12 @@ pub(crate) fn visits_of(joiner: &Joiner<SimSite, SimClock>) -> Visits {
 }
 
 /// Makes a server answer visitors for a member that has just been opened.
-pub(crate) fn host<M: StateMachine>(
+pub(crate) fn host<A: Application>(
     joiner: &Joiner<SimSite, SimClock>,
     cluster_id: u64,
-    application: LedgerApplication<M>,
+    (application, handle): (A, Handle<A::Machine>),
     options: Options,
-) -> LocalMember<LedgerApplication<M>, SimClock> {
-    let handle = application.handle.clone();
+) -> LocalMember<A, SimClock> {
     joiner.reception().host(cluster_id, handle.clone());
     let options = LocalMemberOptions {
         member_id: handle.status().id.0,
@@ -122,8 +121,12 @@ fn wait(server: Server) -> Task<Arrival> {
 fn watch<M: StateMachine>(server: Server, handle: Handle<M>) -> (Visits, Task<Dismissal>) {
     let joiner = open_reception(&server);
     // No name is published in this ledger, so the members are known by their addresses.
-    let application = LedgerApplication { ledger: Ledger::default(), handle, kind: Kind::Declared };
-    let member = host(&joiner, server.cluster, application, server.options);
+    let application = LedgerApplication {
+        ledger: Ledger::default(),
+        handle: handle.clone(),
+        kind: Kind::Declared,
+    };
+    let member = host(&joiner, server.cluster, (application, handle), server.options);
     let visits = visits_of(&joiner);
     let watch = async move {
         let checked = async {

@@ -13,7 +13,7 @@ use jangada_net::MemberList;
 use jangada_net::handshake::PeerKey;
 use jangada_ops::joining::Reception;
 use jangada_sim::runtime::executor::{
-    self, Machine, Scope, between, inject, now_us, one_in, pick, sleep,
+    self, Machine, Scope, Spawner, between, inject, now_us, one_in, pick, sleep,
 };
 use jangada_sim::runtime::network::{Network, Timing};
 use jangada_sim::{Fault, Plan, SimDisk};
@@ -22,7 +22,7 @@ use jangada_zookeeper::joining::Terms;
 use crate::checks::Checks;
 use crate::operator::MACHINE_MAX;
 use crate::process::SimMember;
-use crate::{declared, ensemble};
+use crate::seat::{Seat, Writes};
 
 /// The interval at which servers are started and checked.
 const TICK: Duration = Duration::from_millis(100);
@@ -33,13 +33,15 @@ const TICKS_PER_FAULT: u64 = 4;
 /// How long a fault lasts.
 const FAULT_US: [(u64, u64); 2] = [(100_000, 1_000_000), (1_000_000, 8_000_000)];
 
-/// Which of the two servers runs.
+/// Which server runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     /// `jangada server`, with `--initial-cluster-state auto`.
     Declared,
     /// `jangada zookeeper`.
     Ensemble,
+    /// `jangada zookeeper` on ZooKeeper's files.
+    Move,
 }
 
 /// The number in a server's name, or in its `myid`.
@@ -60,6 +62,7 @@ pub(crate) struct World {
     pub(crate) never_starts_empty: Cell<bool>,
     pub(crate) network: Rc<Network>,
     pub(crate) checks: Checks,
+    pub(crate) writes: Writes,
     servers: RefCell<BTreeMap<Machine, Server>>,
     /// When the partition ends.
     heals_us: Cell<u64>,
@@ -82,6 +85,7 @@ pub(crate) struct Server {
     pub(crate) member: Option<(SimMember, u64)>,
     /// Whether that member takes writes.
     pub(crate) serves: bool,
+    pub(crate) seat: Seat,
 }
 
 /// Why the operator has set a server up.
@@ -131,7 +135,7 @@ impl Kind {
     pub(crate) fn name(self, name: Name) -> String {
         match self {
             Kind::Declared => format!("s{name}"),
-            Kind::Ensemble => format!("server.{name}"),
+            Kind::Ensemble | Kind::Move => format!("server.{name}"),
         }
     }
 }
@@ -174,11 +178,12 @@ impl World {
         Rc::new(World {
             kind,
             options: Options { limits, ..options },
-            has_reconfig: kind == Kind::Ensemble && one_in(2),
+            has_reconfig: kind != Kind::Declared && one_in(2),
             are_files_writable: !one_in(3),
             never_starts_empty: Cell::new(false),
             network: Network::new(Timing::PATIENT),
             checks: Checks::default(),
+            writes: Writes::default(),
             servers: RefCell::default(),
             heals_us: Cell::new(0),
         })
@@ -211,6 +216,7 @@ impl World {
         let process = self.at(machine, |server| {
             server.volume.data.iter().for_each(|data| data.disk.kill_process());
             (server.reception, server.member, server.serves) = (None, None, false);
+            server.seat.member = None;
             server.down_until_us = now_us() + down_us;
             server.process.take()
         });
@@ -224,8 +230,11 @@ impl World {
         self.heals_us.set(0);
     }
 
-    /// Checks and starts the servers, and injects faults, for ever.
-    pub(crate) async fn supervise(self: Rc<Self>) {
+    /// Checks and starts the servers, and injects faults, for ever. `live` runs one until it exits.
+    pub(crate) async fn supervise(
+        self: Rc<Self>,
+        live: impl AsyncFn(&Rc<World>, Spawner) + Copy + 'static,
+    ) {
         for tick in 0.. {
             sleep(TICK).await;
             if tick % TICKS_PER_FAULT == 0 {
@@ -241,21 +250,18 @@ impl World {
             for machine in self.each(|machine, server| is_due(server).then_some(machine)) {
                 self.network.set_power(NodeId(machine), true);
                 if self.at(machine, |server| server.is_enabled) {
-                    self.start(machine);
+                    self.start(machine, live);
                 }
             }
         }
     }
 
-    fn start(self: &Rc<Self>, machine: Machine) {
+    fn start(self: &Rc<Self>, machine: Machine, live: impl AsyncFn(&Rc<World>, Spawner) + 'static) {
         let (scope, world) = (Scope::on(machine), Rc::clone(self));
         let spawner = scope.spawner();
         scope.spawn(async move {
             tracing::info!("starts");
-            match world.kind {
-                Kind::Declared => declared::run(&world, spawner).await,
-                Kind::Ensemble => ensemble::run(&world, spawner).await,
-            }
+            live(&world, spawner).await;
             tracing::info!("exits");
             world.kill(machine, between(FAULT_US[1]));
         });

@@ -1,25 +1,36 @@
-//! The worlds `joining` and `ensemble`: a few seeds of each.
+//! The worlds `joining`, `ensemble` and `move`: a few seeds of each.
 
 use jangada_sim::run::sweep::Next;
 use jangada_sim::{Plan, Scenario, Seed, SweepOptions, sweep};
-use jangada_sim_joining::{EnsembleScenario, HAPPENED, JoiningScenario};
+use jangada_sim_joining::{EnsembleScenario, HAPPENED, JoiningScenario, MoveScenario};
 
-const WORLDS: [&dyn Scenario; 2] = [&JoiningScenario, &EnsembleScenario];
+const WORLDS: [&dyn Scenario; 3] = [&JoiningScenario, &EnsembleScenario, &MoveScenario];
+
+/// Checks that the first seeds hold, and that each of the `events` happens in them.
+fn holds(world: &'static dyn Scenario, seeds_max: u64, events: &[&'static str]) {
+    let options =
+        SweepOptions { plan: Plan::default(), seeds_max, worlds: vec![world], threads: 1 };
+    let progress = sweep(&options, |_| Next::Seed).unwrap_or_else(|failed| panic!("{failed}"));
+    assert!(progress.requests > 0);
+    for what in events {
+        let counts = &progress.counts;
+        assert!(counts.contains_key(&[HAPPENED, what, "all"]), "no {what} in {counts:?}");
+    }
+}
 
 #[test]
 fn there_is_one_cluster_whatever_the_operator_does() {
-    for world in WORLDS {
-        let (plan, worlds) = (Plan::default(), vec![world]);
-        let options = SweepOptions { plan, seeds_max: 12, worlds, threads: 1 };
-        let progress = sweep(&options, |_| Next::Seed).unwrap_or_else(|failed| panic!("{failed}"));
-        assert!(progress.requests > 0);
-        for what in
-            ["declares", "wipes", "returns images", "starts copies", "set aside", "last reads"]
-        {
-            let counts = &progress.counts;
-            assert!(counts.contains_key(&[HAPPENED, what, "all"]), "no {what} in {counts:?}");
-        }
-    }
+    let events =
+        ["declares", "wipes", "returns images", "starts copies", "set aside", "last reads"];
+    holds(&JoiningScenario, 12, &events);
+    holds(&EnsembleScenario, 12, &events);
+}
+
+#[test]
+fn no_write_is_lost_on_the_way_from_zookeeper_and_back() {
+    let events =
+        ["gives damaged files up", "loses a sender", "crashes in a folder", "folders handed back"];
+    holds(&MoveScenario, 20, &events);
 }
 
 #[test]

@@ -241,9 +241,12 @@ Examples:
   jangada zookeeper conf/zoo.cfg
   SERVER_JVMFLAGS=-Dzookeeper.enforceQuota=true jangada zookeeper zoo.cfg
   jangada zookeeper zoo.cfg --restore-from /backups/
+  jangada zookeeper zoo.cfg --hand-back
 
 At its first start, an ensemble takes over the nodes and the sessions that a
-stopped ZooKeeper has left in dataDir. It never writes to ZooKeeper's files.
+stopped ZooKeeper has left in dataDir. It then sets ZooKeeper's files aside,
+and ZooKeeper refuses to start there until you run --hand-back.
+
 Through a link named zkServer.sh, the program takes the commands of that
 script: start, start-foreground, stop, restart, status and version."
     )]
@@ -455,7 +458,15 @@ pub(crate) struct Dev {
     pub(crate) base_port: u16,
 }
 
+/// Hidden copies of the global options, for a command to which they mean nothing. A command does
+/// not inherit an option that it has itself.
+fn hidden_global_options() -> Vec<clap::Arg> {
+    let client = Client::augment_args(clap::Command::new("client"));
+    client.get_arguments().map(|option| option.clone().hide(true)).collect()
+}
+
 #[derive(Args, Clone, Debug)]
+#[command(args = hidden_global_options())]
 pub(crate) struct ZooKeeper {
     /// ZooKeeper's configuration file
     #[arg(value_name = "ZOO_CFG")]
@@ -466,6 +477,9 @@ pub(crate) struct ZooKeeper {
     /// Go on alone, after a majority is lost for good
     #[arg(long)]
     pub(crate) force_new_cluster: bool,
+    /// Close the running ensemble, to go back to ZooKeeper
+    #[arg(long, conflicts_with_all = ["restore_from", "force_new_cluster"])]
+    pub(crate) hand_back: bool,
     /// Also log why connections end
     #[arg(long)]
     pub(crate) verbose: bool,

@@ -141,6 +141,14 @@ impl Repository {
         }
     }
 
+    /// Whether the folder has the object `name`.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub fn contains(&self, name: &str) -> Result<bool, BackupError> {
+        Ok(self.unless_missing(self.store.head(&self.path(name)))?.is_some())
+    }
+
     /// Stores what `produce` writes as the object `name`, reads it back, and writes its receipt.
     /// Returns the stored size in bytes. `witnesses` are the incarnations of the cluster's members.
     ///
@@ -153,7 +161,7 @@ impl Repository {
         witnesses: &BTreeSet<u64>,
         produce: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<u64, BackupError> {
-        if self.unless_missing(self.store.head(&self.path(name)))?.is_some() {
+        if self.contains(name)? {
             let place = self.location.with_object(name);
             return Err(BackupError::Setting(format!("{place} exists; choose another name")));
         }

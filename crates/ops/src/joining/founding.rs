@@ -8,6 +8,10 @@
 //! A living cluster need not be among the servers that the newcomers declare: they may be about to
 //! take its place. But it declares them, so its members visit them several times a second. The
 //! founder leaves time for that between its two censuses.
+//!
+//! A move from another system must find every write that a majority of its servers had. A server
+//! without files cannot tell what it had, so the move waits for a majority of *witnesses*, which
+//! have read their files to the end. With fewer, it waits for all voters.
 
 use std::cmp::Reverse;
 use std::io;
@@ -121,6 +125,17 @@ pub enum Obstacle {
         /// What has happened instead at one of them.
         problem: String,
     },
+    /// Too few of the servers that answer have files to move.
+    #[error(
+        "fewer than a majority of the servers have files to move, so {name} may have writes that \
+         they lack ({problem}); start it with Jangada, with an empty folder if its data is lost"
+    )]
+    FewWitnesses {
+        /// A server that gives no answer.
+        name: String,
+        /// What has happened instead.
+        problem: String,
+    },
     /// Two newcomers declare different members.
     #[error("{0} declares other members than this server; give all the same list")]
     Disagreement(String),
@@ -133,7 +148,7 @@ pub enum Obstacle {
     OldData(String),
     /// The cluster would be empty, which its operator has ruled out.
     #[error(
-        "no declared server that answers has data, and {name} must never begin an empty cluster; \
+        "too few of the servers that answer have data, and {name} must never begin an empty cluster; \
          bring the data back, or restore a backup with --restore-from; for a first start, \
          {first_start}"
     )]
@@ -216,14 +231,16 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
                 continue;
             }
             let patience = census.patience();
+            let is_reading = census.founders().any(|(_, own)| own.holdings.is_reading);
             match first.as_ref().filter(|(_, first)| first.still_holds_in(&census)) {
-                Some((ended, _)) if began >= *ended + patience => {
+                Some((ended, _)) if began >= *ended + patience && !is_reading => {
                     return self.reception.begin_founding().then_some(census);
                 }
                 Some(_) => {}
                 None => first = Some((self.clock.now(), census)),
             }
-            self.clock.pause(patience.min(CENSUS_INTERVAL)).await;
+            let pause = if is_reading { CENSUS_INTERVAL } else { patience.min(CENSUS_INTERVAL) };
+            self.clock.pause(pause).await;
         }
     }
 
@@ -240,7 +257,8 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
         let declared = own.declaration.named(&name).cloned();
         answers
             .push((declared.unwrap_or(Declared { name, ..Declared::default() }), Ok(own.clone())));
-        matches!(own.occupant, Occupant::Newcomer(_)).then_some(Census { own, answers })
+        let is_newcomer = matches!(own.occupant, Occupant::Newcomer(_));
+        is_newcomer.then(|| Census { own, answers }.without_needless_readers())
     }
 }
 
@@ -262,6 +280,33 @@ impl Census {
     #[must_use]
     pub fn source(&self) -> Source {
         self.founders().map(|(_, newcomer)| newcomer.holdings.source).max().unwrap_or_default()
+    }
+
+    /// The oldest of the founders' files that are sure to hold every acknowledged write, because a
+    /// majority of the voters has no newer ones. `None` without a majority of witnesses.
+    #[must_use]
+    pub fn oldest_complete_source(&self) -> Option<Source> {
+        let holdings = self.founders().map(|(_, newcomer)| newcomer.holdings);
+        let witnesses = holdings.filter(|own| own.source.has_history() && !own.is_reading);
+        let mut sources: Vec<_> = witnesses.map(|own| own.source).collect();
+        sources.sort_unstable();
+        let voters = self.answers.iter().filter(|(server, _)| !server.is_observer).count();
+        sources.get(voters / 2).copied()
+    }
+
+    /// Counts the servers that still read their files as silent, once there are enough witnesses.
+    /// One whose files are damaged may be restarted for ever, and must not hold up the others.
+    fn without_needless_readers(mut self) -> Census {
+        if self.oldest_complete_source().is_some() {
+            for (_, answer) in &mut self.answers {
+                if let Ok(Introduction { occupant: Occupant::Newcomer(newcomer), .. }) = answer
+                    && newcomer.holdings.is_reading
+                {
+                    *answer = Err("it still reads its files".to_owned());
+                }
+            }
+        }
+        self
     }
 
     /// Succeeds if the server that has asked is the one to found a cluster.
@@ -307,18 +352,27 @@ impl Census {
             Founders::All => voters.clone().count(),
             Founders::Majority => voters.clone().count() / 2 + 1,
         };
-        let mut silent =
-            voters.filter_map(|(server, answer)| Some((server, answer.clone().err()?)));
-        if let Some((server, problem)) = silent.next().filter(|_| self.founders().count() < needed)
-        {
-            return Err(match policy.founders {
-                Founders::All => Obstacle::Silent { name: server.name.clone(), problem },
-                Founders::Majority => Obstacle::NoMajority { problem },
-            });
+        let mut silent = voters
+            .filter_map(|(server, answer)| Some((server.name.clone(), answer.clone().err()?)));
+        let source = self.source();
+        if let Some((name, problem)) = silent.next() {
+            if self.founders().count() < needed {
+                return Err(match policy.founders {
+                    Founders::All => Obstacle::Silent { name, problem },
+                    Founders::Majority => Obstacle::NoMajority { problem },
+                });
+            }
+            let witnesses = self.founders().filter(|(_, own)| own.holdings.source.has_history());
+            if matches!(source, Source::Import { .. }) && witnesses.count() < needed {
+                return Err(Obstacle::FewWitnesses { name, problem });
+            }
         }
-        let is_empty = self.source() == Source::Empty;
+        // Files that one server has left over from a move are no reason to begin again.
+        let is_unwilling = |own: Holdings| {
+            own.never_starts_empty && own.source == Source::Empty && source != Source::Backup
+        };
         let (unwilling, willing): (Vec<_>, Vec<_>) =
-            self.founders().partition(|(_, own)| is_empty && own.holdings.never_starts_empty);
+            self.founders().partition(|(_, own)| is_unwilling(own.holdings));
         match unwilling.first().filter(|_| willing.len() < needed) {
             Some((server, _)) => {
                 let (name, first_start) = (server.name.clone(), policy.first_start);

@@ -79,6 +79,8 @@ pub struct Newcomer {
 pub struct Holdings {
     /// What it could begin a cluster with.
     pub source: Source,
+    /// Whether it still reads that source, which may turn out to be damaged.
+    pub is_reading: bool,
     /// Whether it keeps the files of an earlier member aside.
     pub has_old_data: bool,
     /// Whether it must never begin an empty cluster.
@@ -101,6 +103,15 @@ pub enum Source {
     },
     /// A backup.
     Backup,
+}
+
+impl Source {
+    /// Whether these are the files of a server that has taken part in the system that it replaces.
+    /// Among any majority of such servers, one has every acknowledged write.
+    #[must_use]
+    pub fn has_history(self) -> bool {
+        matches!(self, Source::Import { epoch, index } if epoch > 0 || index > 0)
+    }
 }
 
 /// The identity that a leader or a founder gives to one newcomer.
@@ -242,6 +253,9 @@ impl Reception {
             let mut warned_of = reason.clone();
             match state.role {
                 Role::Member(_) => tracing::error!(reason, "this server keeps its data, and waits"),
+                Role::Newcomer { holdings, .. } if holdings.source.has_history() => {
+                    tracing::warn!(reason, "this server has data to move, and waits");
+                }
                 _ if state.logged.is_some() => tracing::warn!(reason, "{NO_DATA}"),
                 // Every first start waits for a moment, so the warning comes only if that lasts.
                 _ => {

@@ -10,11 +10,17 @@ fn server(number: usize) -> Declared {
 
 /// Why m1 founds no cluster, with one letter per server. `E` is empty, `B` has a backup, `N` must
 /// never start empty, `O` keeps old data, `V` was visited, `M` is a member, and `-` is silent.
+/// A digit has files to move, with so many changes.
 fn obstacle(servers: &str, founders: Founders) -> Option<Obstacle> {
     let declaration = Declaration((1..=servers.len()).map(server).collect());
     let answer = |(number, letter): (usize, char)| {
         let holdings = Holdings {
-            source: if letter == 'B' { Source::Backup } else { Source::Empty },
+            source: match letter.to_digit(10) {
+                Some(index) => Source::Import { epoch: 0, index: index.into() },
+                None if letter == 'B' => Source::Backup,
+                None => Source::Empty,
+            },
+            is_reading: false,
             has_old_data: letter == 'O',
             never_starts_empty: letter == 'N',
         };
@@ -57,6 +63,15 @@ fn the_server_with_a_backup_founds_even_if_the_others_never_start_empty() {
     assert_eq!(obstacle("BNN", Founders::All), None);
     assert!(matches!(obstacle("EEN", Founders::All), Some(Obstacle::NeverEmpty { .. })));
     assert!(matches!(obstacle("ENN", Founders::Majority), Some(Obstacle::NeverEmpty { .. })));
+}
+
+#[test]
+fn a_move_needs_files_on_a_majority_or_the_answers_of_all() {
+    let obstacle = |servers| obstacle(servers, Founders::Majority);
+    assert_eq!([obstacle("53-"), obstacle("5EE"), obstacle("53N")], [None, None, None]);
+    assert!(matches!(obstacle("5E-"), Some(Obstacle::FewWitnesses { .. })));
+    assert!(matches!(obstacle("50-"), Some(Obstacle::FewWitnesses { .. })));
+    assert!(matches!(obstacle("5NN"), Some(Obstacle::NeverEmpty { .. })));
 }
 
 #[test]

@@ -29,6 +29,8 @@ pub enum Kind {
     Gauge,
     /// Counts of observations by their size.
     Histogram,
+    /// The number and the sum of observations.
+    Summary,
 }
 
 /// The labels of a sample, as names and values.
@@ -54,6 +56,7 @@ impl Exposition {
             Kind::Counter => "counter",
             Kind::Gauge => "gauge",
             Kind::Histogram => "histogram",
+            Kind::Summary => "summary",
         };
         push(&mut self.text, format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
         Family { text: &mut self.text, name }
@@ -67,6 +70,13 @@ impl Exposition {
     /// Writes a histogram without labels.
     pub fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
         self.family(name, Kind::Histogram, help).histogram(&[], histogram);
+    }
+
+    /// Writes a summary without labels or quantiles.
+    pub fn summary(&mut self, name: &str, help: &str, count: u64, sum: f64) {
+        let mut family = self.family(name, Kind::Summary, help);
+        family.line("_sum", &[], None, sum);
+        family.line("_count", &[], None, count);
     }
 
     /// The whole text.

@@ -17,13 +17,13 @@ use std::time::Duration;
 use bytesize::ByteSize;
 pub(crate) use files::ServerFiles;
 use jangada_ops::audit::{AuditSettings, Output, Prefixes, WhenFull};
-use jangada_ops::backup::{BackupSettings, Location, Retention};
+use jangada_ops::backup::{BackupError, BackupSettings, Key, Location, Repository, Retention};
 use properties::{Properties, invalid};
 pub(crate) use security::Tls;
 
 use crate::acl::Rules;
 use crate::ensemble::{Ensemble, ServerId};
-use crate::import::Verification;
+use crate::import::Trust;
 use crate::service::Settings;
 
 /// The least memory that can be configured. Clients get half of that, and the tree the other half.
@@ -32,7 +32,10 @@ const MEMORY_LIMIT_MIN: ByteSize = ByteSize::mib(64);
 /// ZooKeeper's default for `jute.maxbuffer`.
 const FRAME_BYTES_DEFAULT: usize = 0xf_ffff;
 
-/// The highest effective `jute.maxbuffer`. A request of this size still fits into one log entry,
+/// The lowest `jute.maxbuffer`: the size of a client's handshake.
+const FRAME_BYTES_MIN: usize = 45;
+
+/// The highest `jute.maxbuffer`. A request of this size still fits into one log entry,
 /// together with the rest of its command.
 const FRAME_BYTES_MAX: usize = 32 << 20;
 
@@ -160,7 +163,7 @@ pub struct Config {
     pub(crate) collection_interval: Duration,
     /// The age at which a container that never had a child is deleted; 0 for never.
     pub(crate) unused_container_ms: i64,
-    pub(crate) verification: Verification,
+    pub(crate) trust: Trust,
     pub(crate) election_timeout: Duration,
     pub(crate) audit: Option<AuditSettings>,
     pub(crate) backup: Option<BackupSettings>,
@@ -228,7 +231,13 @@ impl Config {
         let quorum_tls = security::tls(properties, "ssl.quorum", has_peer_tls || has_admin_tls)?;
 
         let mut warnings = Vec::new();
-        let tick_ms = properties.positive("tickTime")?.unwrap_or(3000);
+        if properties.text("com.sun.management.jmxremote.port").is_some() {
+            warnings.push("there is no JMX, so its port stays closed; use mntr or /metrics".into());
+        }
+        let tick_ms = properties.parsed::<i32>("tickTime")?.unwrap_or(3000);
+        if tick_ms <= 0 {
+            return Err(invalid("tickTime", "write milliseconds above 0, such as 2000"));
+        }
         let mut service = Settings { server: id, ..service(properties, tick_ms, &mut warnings)? };
         service.rules.has_x509 |= client_tls.is_some();
         service.rules.allows_one_voter = allows_one_voter;
@@ -281,9 +290,9 @@ impl Config {
             unused_container_ms: properties
                 .positive("znode.container.maxNeverUsedIntervalMs")?
                 .unwrap_or(0),
-            verification: match properties.switch("digest.enabled", true)? {
-                true => Verification::Digest,
-                false => Verification::None,
+            trust: Trust {
+                skips_verification: !properties.switch("digest.enabled", true)?,
+                needs_no_snapshot: properties.switch("snapshot.trust.empty", false)?,
             },
             election_timeout: milliseconds(properties, "jangada.electionTimeout", 1000)?,
             audit,
@@ -292,6 +301,23 @@ impl Config {
         };
         config.warnings.extend(leftovers(properties)?);
         Ok(config)
+    }
+
+    /// Fails if `restore_from` is set, but leads to no backup. This blocks. It does not download
+    /// the backup, because the other servers could found an empty ensemble in the meantime.
+    pub(crate) fn check_restore(&self) -> Result<(), BackupError> {
+        let Some(location) = &self.restore_from else { return Ok(()) };
+        let key = self.backup_key_file.as_deref().map(Key::read).transpose()?;
+        let is_found = Repository::open(location, key).and_then(|repository| {
+            repository.chosen()?.map_or(Ok(false), |name| repository.contains(&name))
+        });
+        let problem = match is_found {
+            Ok(true) => return Ok(()),
+            Ok(false) => "there is no backup".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let advice = "--restore-from must name a backup or its folder";
+        Err(BackupError::Setting(format!("{location}: {problem}; {advice}")))
     }
 }
 
@@ -313,7 +339,6 @@ fn refuse_missing_features(properties: &mut Properties) -> Result<(), ConfigErro
         ("group.", MAJORITY),
         ("weight.", MAJORITY),
         ("oraclePath", MAJORITY),
-        ("com.sun.management.jmxremote.port", ("JMX", "remove it, and read mntr or /metrics")),
         ("quorum.auth.enableSasl", ("SASL or Kerberos between servers", "use sslQuorum instead")),
     ] {
         if let Some((name, _)) =
@@ -501,14 +526,20 @@ fn address(
     Ok(properties.parsed(port)?.map(|port| (host, port)))
 }
 
-/// Reads `jute.maxbuffer`, which may be hexadecimal as in Java, and caps it at [`FRAME_BYTES_MAX`].
+/// Reads `jute.maxbuffer`, which may be hexadecimal as in Java.
 fn frame_bytes_max(properties: &mut Properties) -> Result<usize, ConfigError> {
     let Some(text) = properties.text("jute.maxbuffer") else { return Ok(FRAME_BYTES_DEFAULT) };
     let bytes = text
         .strip_prefix("0x")
         .map_or_else(|| text.parse(), |digits| usize::from_str_radix(digits, 16));
-    let bytes = bytes.map_err(|error| invalid("jute.maxbuffer", format!("{text}: {error}")))?;
-    Ok(bytes.min(FRAME_BYTES_MAX))
+    bytes.ok().filter(|bytes| (FRAME_BYTES_MIN..=FRAME_BYTES_MAX).contains(bytes)).ok_or_else(|| {
+        let problem = format!(
+            "{text} is not a number of bytes from {FRAME_BYTES_MIN} to {FRAME_BYTES_MAX}; set one \
+             in zoo.cfg, which overrides the JVM's flags; it limits only requests, so clients may \
+             keep a higher value for large replies"
+        );
+        invalid("jute.maxbuffer", problem)
+    })
 }
 
 fn milliseconds(

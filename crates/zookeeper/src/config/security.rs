@@ -140,6 +140,13 @@ pub(super) fn authentication(properties: &mut Properties) -> Result<Authenticati
     if properties.switch("sessionRequireClientSASLAuth", false)? {
         required_schemes = vec!["sasl".to_owned()];
     }
+    if required_schemes == ["sasl"] && sasl_passwords.as_ref().is_none_or(BTreeMap::is_empty) {
+        let problem = format!(
+            "clients must use SASL, but there are no users; name a JAAS file that has options \
+             user_NAME=\"PASSWORD\" in its section {section}"
+        );
+        return Err(invalid("java.security.auth.login.config", problem));
+    }
     Ok(Authentication {
         digest_algorithm: has_digest.then_some(algorithm),
         super_digest: properties.text("DigestAuthenticationProvider.superDigest"),

@@ -62,7 +62,6 @@ fn the_servers_and_the_client_port_may_be_in_a_dynamic_file() {
 #[test]
 fn what_is_left_out_is_refused_by_name() {
     assert!(refusal("group.1=1:2", "").contains("group.1 needs weighted quorums"));
-    assert!(refusal("", "-Dcom.sun.management.jmxremote.port=9999").contains("needs JMX"));
     assert!(refusal("quorum.auth.enableSasl=true", "").contains("Kerberos"));
     assert!(refusal("ssl.ocsp=true", "").contains("ssl.ocsp needs a security feature"));
     assert!(refusal("jangada.linearisableReads=true", "").contains("no such setting"));
@@ -81,7 +80,8 @@ fn what_is_left_out_is_refused_by_name() {
 fn the_page_shows_no_nodes_by_default_where_clients_must_authenticate() {
     let browsing = |lines| read(lines, "").expect("valid").admin.expect("it is on").browsing;
     assert_eq!(browsing("clientPort=1"), Browsing::ThisMachine);
-    assert_eq!(browsing("clientPort=1\nsessionRequireClientSASLAuth=true"), Browsing::Nobody);
+    let enforced = "clientPort=1\nenforce.auth.enabled=true\nenforce.auth.schemes=digest";
+    assert_eq!(browsing(enforced), Browsing::Nobody);
     assert_eq!(
         browsing("secureClientPort=1\nssl.keyStore.location=a\nssl.trustStore.location=b"),
         Browsing::Nobody
@@ -94,4 +94,19 @@ fn only_the_client_port_is_advised_to_do_without_a_trust_store() {
     assert!(clients.contains("unless ssl.clientAuth=none"), "{clients}");
     let peers = refusal("sslQuorum=true\nssl.quorum.keyStore.location=a", "");
     assert!(peers.contains("trustStore.location") && !peers.contains("clientAuth"), "{peers}");
+}
+
+#[test]
+fn settings_that_cannot_be_served_are_refused_with_advice() {
+    for (lines, advice) in [
+        ("sessionRequireClientSASLAuth=true", "name a JAAS file"),
+        ("enforce.auth.enabled=true\nenforce.auth.schemes=sasl", "name a JAAS file"),
+        ("tickTime=0", "above 0"),
+        ("jute.maxbuffer=0", "from 45 to 33554432"),
+        ("jute.maxbuffer=4M", "from 45 to 33554432"),
+        ("jute.maxbuffer=33554433", "from 45 to 33554432"),
+    ] {
+        assert!(refusal(lines, "").contains(advice), "{lines}");
+    }
+    assert!(read("clientPort=1\njute.maxbuffer=33554432", "-Djute.maxbuffer=50000000").is_ok());
 }

@@ -135,13 +135,10 @@ async fn route(
 fn run_command(context: &Context, name: &str) -> Response {
     let role = status::role(context);
     let figures = || -> Value {
-        let figures = status::figures(context).into_iter().map(|(name, _, value)| (name, value));
+        let mut figures: Value = status::monitored(context).into_iter().collect();
+        figures["server_state"] = json!(role);
+        figures["version"] = json!(format!("{VERSION}, {BUILT}"));
         figures
-            .chain([
-                ("server_state", json!(role)),
-                ("version", json!(format!("{VERSION}, {BUILT}"))),
-            ])
-            .collect()
     };
     let (command, mut body) = match name {
         "ruok" => ("ruok", json!({})),
@@ -185,12 +182,14 @@ fn run_command(context: &Context, name: &str) -> Response {
             );
         }
     };
-    if role.is_none() && command != "ruok" {
+    if role.is_none() {
         // As in ZooKeeper, the status is still 200.
         body = json!({"error": "This ZooKeeper instance is not currently serving requests"});
     }
     (body["command"], body["error"]) = (json!(command), body["error"].take());
-    respond(StatusCode::OK, JSON, format!("{body:#}\n"))
+    // Probes search for text such as `"error" : null`, with ZooKeeper's space before the colon.
+    let text = format!("{body:#}\n").replace("\": ", "\" : ");
+    respond(StatusCode::OK, JSON, text)
 }
 
 /// Streams the whole tree in ZooKeeper's format. The download bypasses the ACLs of the nodes, so

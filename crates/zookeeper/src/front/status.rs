@@ -8,7 +8,7 @@ use jangada_ops::{Runtime, TokioRuntime};
 use serde_json::{Value, json};
 
 use crate::member::Context;
-use crate::service::{Mode, Service};
+use crate::service::{Mode, Service, Summary};
 
 /// The version of ZooKeeper whose protocol is served, and Jangada's own.
 pub const VERSION: &str = concat!("3.9.6-jangada-", env!("CARGO_PKG_VERSION"));
@@ -43,7 +43,25 @@ pub(super) fn log_bytes(context: &Context) -> u64 {
     context.node_metrics.get().map_or(0, |metrics| metrics.log_bytes.load(Ordering::Relaxed))
 }
 
-/// Returns the figures of `mntr`, each as ZooKeeper's name, a help text, and the value.
+/// Returns all figures of `mntr`. As in ZooKeeper, a summary has five, and only its mean has a
+/// fraction.
+pub(super) fn monitored(context: &Context) -> Vec<(String, Value)> {
+    let plain = figures(context).into_iter().chain(counters(context));
+    let mut all: Vec<_> = plain.map(|(name, _, value)| (name.to_owned(), value)).collect();
+    for (name, _, Summary { count, sum, min, max }) in summaries(context) {
+        let mean = (sum / count.max(1) as f64 * 10_000.0).round() / 10_000.0;
+        all.extend([
+            (format!("avg_{name}"), json!(mean)),
+            (format!("min_{name}"), json!(min as u64)),
+            (format!("max_{name}"), json!(max as u64)),
+            (format!("cnt_{name}"), json!(count)),
+            (format!("sum_{name}"), json!(sum as u64)),
+        ]);
+    }
+    all
+}
+
+/// Returns the figures that are gauges, each as ZooKeeper's name, a help text, and the value.
 pub(super) fn figures(context: &Context) -> Vec<(&'static str, &'static str, Value)> {
     let mut figures = context.service.with(|service| of_service(service));
     let uptime_ms = u64::try_from(TokioRuntime.now().as_millis()).unwrap_or(u64::MAX);
@@ -66,7 +84,10 @@ pub(super) fn figures(context: &Context) -> Vec<(&'static str, &'static str, Val
             .filter(|peer| status.configuration.voters.contains(peer))
             .count();
         let all = status.connected.len();
+        let elected_at = context.service.with(|service| service.measurements.elected_at);
+        let led_ms = TokioRuntime.now().saturating_sub(elected_at).as_millis() as u64;
         figures.extend([
+            ("leader_uptime", "Milliseconds since this leader's election.", json!(led_ms)),
             ("learners", "The members that follow this leader.", json!(all)),
             ("synced_followers", "The voters that follow this leader.", json!(voters)),
             ("synced_observers", "The other members that follow this leader.", json!(all - voters)),
@@ -124,11 +145,46 @@ fn of_service(service: &Service) -> Vec<(&'static str, &'static str, Value)> {
     ]
 }
 
+/// Returns the figures that are counters in ZooKeeper.
+fn counters(context: &Context) -> [(&'static str, &'static str, Value); 3] {
+    let member = context.member.get();
+    let sent = member.map_or(0, |member| member.handle().status().snapshots_sent);
+    let own = context.service.with(|service| service.measurements.clone());
+    [
+        ("bytes_received_count", "Bytes of requests.", json!(own.received_bytes)),
+        ("looking_count", "Times without a leader.", json!(own.elections_begun())),
+        ("snap_count", "Snapshots sent to other servers.", json!(sent)),
+    ]
+}
+
+/// Returns the figures that are summaries in ZooKeeper.
+fn summaries(context: &Context) -> [(&'static str, &'static str, Summary); 9] {
+    let own = context.service.with(|service| service.measurements.clone());
+    let [created, deleted, changed, children] = own.fired_watches;
+    [
+        ("election_time", "Milliseconds until a leader was known.", own.elections),
+        ("fsynctime", "Milliseconds to sync the log.", own.syncs.get()),
+        ("snapshottime", "Milliseconds to write a snapshot.", own.snapshots.get()),
+        ("readlatency", "Milliseconds to answer a read.", own.reads),
+        ("updatelatency", "Milliseconds to answer a write.", own.writes),
+        ("node_created_watch_count", "Watches fired by a creation.", created),
+        ("node_deleted_watch_count", "Watches fired by a deletion.", deleted),
+        ("node_changed_watch_count", "Watches fired by a change of data.", changed),
+        ("node_children_watch_count", "Watches fired by a change of children.", children),
+    ]
+}
+
 /// The response of `/metrics`: ZooKeeper's figures, and those of Raft, the log and the process.
 pub(super) fn metrics(context: &Context) -> String {
     let mut exposition = Exposition::default();
     for (name, help, value) in figures(context) {
         exposition.family(name, Kind::Gauge, help).sample(&[], value);
+    }
+    for (name, help, value) in counters(context) {
+        exposition.family(name, Kind::Counter, help).sample(&[], value);
+    }
+    for (name, help, summary) in summaries(context) {
+        exposition.summary(name, help, summary.count, summary.sum);
     }
     expose_limits(&mut exposition, &context.limiter);
     if let Some(member) = context.member.get() {

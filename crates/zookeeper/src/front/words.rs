@@ -65,8 +65,8 @@ fn answer(out: &mut dyn Write, context: &Context, word: &str) -> io::Result<()> 
         ("srvr" | "stat", Some(role)) => server(out, context, role, word == "stat"),
         ("mntr", Some(role)) => {
             writeln!(out, "zk_version\t{VERSION}, {BUILT}\nzk_server_state\t{role}")?;
-            let mut figures = status::figures(context).into_iter();
-            figures.try_for_each(|(name, _, value)| writeln!(out, "zk_{name}\t{value}"))
+            let mut figures = status::monitored(context).into_iter();
+            figures.try_for_each(|(name, value)| writeln!(out, "zk_{name}\t{value}"))
         }
         ("conf", _) => write!(out, "{}", configuration(context)),
         ("dirs", _) => {

@@ -10,41 +10,37 @@
 //! If a crash has cut `snapshot.15` short, the import loads `snapshot.0` and applies both log
 //! files. The sessions are imported too, so clients keep their ephemeral nodes.
 //!
-//! Invariant: nothing in these folders is ever written, so that ZooKeeper can start on them again.
+//! Invariant: none of ZooKeeper's files is ever changed or deleted. Their folders are renamed once
+//! the move is committed (`fence.rs`).
 
+mod fence;
+mod file_system;
 mod log;
 #[cfg(test)]
 mod tests;
 
-use std::fs::{self, File};
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
+pub use file_system::{Content, FileKind, FileSystem, LocalFiles};
 
-use crate::state::{FirstTree, Password};
+use crate::state::{FirstTree, Origin, Password, Position};
 use crate::tree::image::{self, Loaded};
 use crate::tree::quota;
 
 /// What ZooKeeper mixes into a session's ID to derive its password.
 const PASSWORD_SEED: i64 = 0xb341_5c00;
 
+/// The file in which a server of an ensemble keeps the epoch of its last leader.
+const EPOCH: &str = "currentEpoch";
+
 /// The folders in which one ZooKeeper server keeps its snapshots and its log.
 #[derive(Clone, Debug)]
-pub(crate) struct Files {
+pub struct Files<F = LocalFiles> {
+    system: F,
     snapshots: PathBuf,
     logs: PathBuf,
-    verification: Verification,
-}
-
-/// The end of a ZooKeeper server's data. Among any majority, the server with the highest position
-/// has every committed transaction. ZooKeeper elects its leader by the same rule.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(crate) struct Position {
-    /// The epoch of the last leader that the server followed.
-    pub(crate) epoch: i64,
-    /// The zxid of the server's last transaction.
-    pub(crate) zxid: i64,
+    trust: Trust,
 }
 
 /// Why ZooKeeper's data cannot be taken over. Nothing was changed.
@@ -73,28 +69,91 @@ pub enum ImportError {
         /// The last transaction.
         zxid: i64,
     },
+    /// There are logs, but no snapshot.
+    #[error(
+        "ZooKeeper has left logs, but {} has no snapshot; check dataDir; if the files are those of \
+         ZooKeeper 3.4, which takes its first snapshot late, set snapshot.trust.empty=true",
+        .0.display()
+    )]
+    NoSnapshot(PathBuf),
+    /// A server of an ensemble has a snapshot, but no log.
+    #[error(
+        "ZooKeeper has left a snapshot, but {} has no log, so writes may be missing; check \
+         dataLogDir and its volume; if no client has connected since that snapshot, remove the file \
+         currentEpoch beside it",
+        .0.display()
+    )]
+    NoLog(PathBuf),
+    /// The server is to restore a backup, although it has files.
+    #[error(
+        "this server has ZooKeeper's files, which may be newer than the backup; leave \
+         --restore-from out, or move the folders version-2 away on all servers"
+    )]
+    NotEmpty,
+    /// Files of one kind lie in both folders.
+    #[error(
+        "both {} and {} have ZooKeeper's files {prefix}*; correct dataDir and dataLogDir, or move \
+         away those files that ZooKeeper no longer used",
+        folders[0].display(), folders[1].display()
+    )]
+    TwoFolders {
+        /// How their names begin.
+        prefix: &'static str,
+        /// The folders.
+        folders: [PathBuf; 2],
+    },
+    /// The ensemble has begun without writes that this server has.
+    #[error(
+        "this server does not join, because it has newer data: ZooKeeper's files in version-2 reach \
+         the zxid {zxid:#x}, but the ensemble has begun with {origin}; to begin again with these \
+         files, and lose the writes since, stop all servers, move `jangada` and `version-2` away on \
+         the others, and start this one first; to give the files up, move them away"
+    )]
+    Newer {
+        /// The last transaction in this server's files.
+        zxid: i64,
+        /// What the ensemble has begun with.
+        origin: Origin,
+    },
+    /// Both programs have taken writes.
+    #[error(
+        "ZooKeeper has run here since Jangada took over, so the two have different data; on all \
+         servers, move the folder jangada away to continue with ZooKeeper's data, or the folders \
+         version-2 to continue with Jangada's"
+    )]
+    Diverged,
 }
 
-/// Whether the import compares the tree with ZooKeeper's digest, and searches for intact records
-/// after the apparent end of each log file (`digest.enabled`).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Verification {
-    Digest,
-    None,
+/// What an import takes on trust.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Trust {
+    /// Whether it neither compares the tree with ZooKeeper's digest, nor searches for intact
+    /// records after the apparent end of each log file (`digest.enabled=false`).
+    pub skips_verification: bool,
+    /// Whether a log without a snapshot begins with an empty tree (`snapshot.trust.empty`).
+    pub needs_no_snapshot: bool,
 }
 
-impl Files {
-    pub(crate) fn new(data_dir: &Path, log_dir: &Path, verification: Verification) -> Files {
+impl<F: FileSystem> Files<F> {
+    /// The files of a server with these `dataDir` and `dataLogDir`. If both are the same folder,
+    /// the paths must be equal.
+    pub fn new(system: F, data_dir: &Path, log_dir: &Path, trust: Trust) -> Files<F> {
         let snapshots = data_dir.join("version-2");
         let logs = log_dir.join("version-2");
-        Files { snapshots, logs, verification }
+        Files { system, snapshots, logs, trust }
     }
 
     /// Returns the end of ZooKeeper's data; `None` if there is no data. This is much cheaper than
     /// `read`, because it loads no snapshot, and stops at the newest log file with a transaction.
-    pub(crate) fn position(&self) -> Result<Option<Position>, ImportError> {
-        let mut zxid = numbered(&self.snapshots, "snapshot.")?.pop().map(|(zxid, _)| zxid);
-        for (_, path) in numbered(&self.logs, "log.")?.iter().rev() {
+    ///
+    /// # Errors
+    /// A folder or that log file cannot be read.
+    pub fn position(&self) -> Result<Option<Position>, ImportError> {
+        if self.is_fenced() {
+            return Ok(None);
+        }
+        let mut zxid = self.numbered("snapshot.")?.pop().map(|(zxid, _)| zxid);
+        for (_, path) in self.numbered("log.")?.iter().rev() {
             let mut last = None;
             let note = |transaction: &[u8]| log::zxid_of(transaction).map(|zxid| last = Some(zxid));
             self.read_log(path, note).map_err(unreadable(path))?;
@@ -103,8 +162,8 @@ impl Files {
                 break;
             }
         }
-        let path = self.snapshots.join("currentEpoch");
-        let epoch = match fs::read_to_string(&path) {
+        let path = self.snapshots.join(EPOCH);
+        let epoch = match self.system.open(&path, 0).and_then(io::read_to_string) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
             text => text.and_then(|text| text.trim().parse().map_err(io::Error::other)),
         };
@@ -112,12 +171,26 @@ impl Files {
         Ok(zxid.map(|zxid| Position { epoch: epoch.max(zxid >> 32), zxid }))
     }
 
-    /// Rebuilds the tree and the sessions from the newest intact snapshot and the log. Fails if the
-    /// log does not reach `position`, or if the tree differs from ZooKeeper's digest.
-    pub(crate) fn read(&self, position: Position) -> Result<FirstTree, ImportError> {
+    /// Rebuilds the tree and the sessions from the newest intact snapshot and the log.
+    ///
+    /// # Errors
+    /// A file is damaged, the log does not reach `position`, or the tree differs from ZooKeeper's
+    /// digest.
+    pub fn read(&self, position: Position) -> Result<FirstTree, ImportError> {
         let (begin, loaded) = self.newest_snapshot()?;
         let mut replay = log::Replay::new(loaded, begin);
-        let logs = numbered(&self.logs, "log.")?;
+        let logs = self.numbered("log.")?;
+        if logs.is_empty() {
+            // A snapshot that was handed back, or copied here, comes without that file.
+            if self.system.open(&self.snapshots.join(EPOCH), 0).is_ok() {
+                return Err(ImportError::NoLog(self.logs.clone()));
+            }
+            tracing::warn!(
+                folder = %self.logs.display(),
+                "found a snapshot of ZooKeeper, but no log; if it has taken writes since that \
+                 snapshot, then dataLogDir is wrong, or its volume is not mounted"
+            );
+        }
         let first = logs.iter().rposition(|(zxid, _)| *zxid <= begin).unwrap_or(0);
         for (_, path) in &logs[first..] {
             self.read_log(path, |transaction| replay.apply(transaction))
@@ -129,7 +202,7 @@ impl Files {
             return Err(unreadable(&self.logs)(io::Error::other(problem)));
         }
         // Before the first transaction, ZooKeeper stores zeros in place of a digest.
-        let is_verified = zxid != 0 && self.verification == Verification::Digest;
+        let is_verified = zxid != 0 && !self.trust.skips_verification;
         let digest = digest.filter(|digest| digest.zxid == zxid && is_verified);
         if digest.is_some_and(|digest| digest.value != tree.totals().digest) {
             return Err(ImportError::Digest { zxid });
@@ -157,12 +230,10 @@ impl Files {
     /// Passes each transaction of a log file to `take`. With verification, fails if intact records
     /// follow the apparent end, because the file is then damaged in the middle.
     fn read_log(&self, path: &Path, take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
-        let mut file = File::open(path)?;
         let mut rest = Vec::new();
-        let end = log::read(&mut file, take)?;
-        file.seek(SeekFrom::Start(end))?;
-        file.read_to_end(&mut rest)?;
-        if self.verification == Verification::Digest && log::has_record(&rest) {
+        let end = log::read(&mut self.system.open(path, 0)?, take)?;
+        self.system.open(path, end)?.read_to_end(&mut rest)?;
+        if !self.trust.skips_verification && log::has_record(&rest) {
             return Err(io::Error::other(format!(
                 "the record at offset {end} is damaged, and intact ones follow it; with \
                  digest.enabled=false they are given up, as ZooKeeper would do"
@@ -174,13 +245,49 @@ impl Files {
     /// Loads the newest intact snapshot, and returns it with the zxid in its name. Damaged
     /// snapshots are skipped, because a server that is killed can leave an incomplete one.
     fn newest_snapshot(&self) -> Result<(i64, Loaded), ImportError> {
-        for (zxid, path) in numbered(&self.snapshots, "snapshot.")?.iter().rev() {
-            match open_snapshot(path).and_then(|mut input| image::read(&mut input)) {
+        let snapshots = self.numbered("snapshot.")?;
+        if snapshots.is_empty() {
+            let tree = FirstTree::empty(0).tree;
+            return match self.trust.needs_no_snapshot {
+                true => Ok((0, Loaded { tree, sessions: Default::default(), digest: None })),
+                false => Err(ImportError::NoSnapshot(self.snapshots.clone())),
+            };
+        }
+        for (zxid, path) in snapshots.iter().rev() {
+            let input = self.system.open(path, 0).and_then(|file| decompressed(path, file));
+            match input.and_then(|mut input| image::read(&mut input)) {
                 Ok(loaded) => return Ok((*zxid, loaded)),
                 Err(error) => tracing::warn!(path = %path.display(), %error, "skipped a snapshot"),
             }
         }
         Err(unreadable(&self.snapshots)(io::Error::other("no snapshot in it is whole")))
+    }
+
+    /// Lists the files whose names are `prefix` and a zxid, in the order of those zxids. They may
+    /// lie in either folder, because a move often comes with a new `zoo.cfg`.
+    fn numbered(&self, prefix: &'static str) -> Result<Vec<(i64, PathBuf)>, ImportError> {
+        let list = |folder: &Path| self.numbered_in(folder, prefix).map_err(unreadable(folder));
+        match (list(&self.snapshots)?, list(&self.logs)?) {
+            (files, others) if others.is_empty() || others == files => Ok(files),
+            (files, others) if files.is_empty() => Ok(others),
+            _ => {
+                let folders = [self.snapshots.clone(), self.logs.clone()];
+                Err(ImportError::TwoFolders { prefix, folders })
+            }
+        }
+    }
+
+    fn numbered_in(&self, folder: &Path, prefix: &str) -> io::Result<Vec<(i64, PathBuf)>> {
+        if self.system.kind(folder)? == FileKind::Missing {
+            return Ok(Vec::new());
+        }
+        let number = |name: String| {
+            let digits = name.strip_prefix(prefix)?.split('.').next()?;
+            Some((i64::from_str_radix(digits, 16).ok()?, folder.join(name)))
+        };
+        let mut files: Vec<_> = self.system.list(folder)?.into_iter().filter_map(number).collect();
+        files.sort();
+        Ok(files)
     }
 }
 
@@ -211,27 +318,9 @@ pub fn check_files(mut snapshot: &[u8], mut log: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Lists the files whose names are `prefix` and a zxid, in the order of those zxids. A missing
-/// folder counts as empty.
-fn numbered(folder: &Path, prefix: &str) -> Result<Vec<(i64, PathBuf)>, ImportError> {
-    let entries = match fs::read_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.and_then(Iterator::collect::<io::Result<Vec<_>>>),
-    };
-    let number = |entry: fs::DirEntry| {
-        let name = entry.file_name();
-        let digits = name.to_str()?.strip_prefix(prefix)?.split('.').next()?;
-        Some((i64::from_str_radix(digits, 16).ok()?, entry.path()))
-    };
-    let mut files: Vec<_> =
-        entries.map_err(unreadable(folder))?.into_iter().filter_map(number).collect();
-    files.sort();
-    Ok(files)
-}
-
-/// Opens a snapshot, which may be compressed (`snapshot.compression.method`).
-fn open_snapshot(path: &Path) -> io::Result<Box<dyn Read>> {
-    let file = BufReader::new(File::open(path)?);
+/// Reads the snapshot at `path`, which may be compressed (`snapshot.compression.method`).
+fn decompressed(path: &Path, file: Box<dyn Read>) -> io::Result<Box<dyn Read>> {
+    let file = BufReader::new(file);
     Ok(match path.extension().and_then(|extension| extension.to_str()) {
         Some("gz") => Box::new(flate2::bufread::GzDecoder::new(file)),
         Some("snappy") => Box::new(SnappyBlocks::open(file)?),
@@ -242,7 +331,7 @@ fn open_snapshot(path: &Path) -> io::Result<Box<dyn Read>> {
 /// Decompresses the stream format of snappy-java: a header of 16 bytes, and then blocks that are
 /// each preceded by their length.
 struct SnappyBlocks {
-    file: BufReader<File>,
+    file: BufReader<Box<dyn Read>>,
     block: io::Cursor<Vec<u8>>,
 }
 
@@ -250,7 +339,7 @@ impl SnappyBlocks {
     /// Limits the memory that a damaged length can claim. snappy-java writes blocks of only 32 KiB.
     const BLOCK_BYTES_MAX: usize = 16 << 20;
 
-    fn open(mut file: BufReader<File>) -> io::Result<SnappyBlocks> {
+    fn open(mut file: BufReader<Box<dyn Read>>) -> io::Result<SnappyBlocks> {
         file.read_exact(&mut [0; 16])?;
         Ok(SnappyBlocks { file, block: io::Cursor::default() })
     }

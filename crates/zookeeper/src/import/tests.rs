@@ -1,6 +1,7 @@
 //! The files in `testdata` are those of a standalone ZooKeeper 3.9.6, and `tree.txt` is what its
 //! clients saw at the end. `tests/zookeeper-suites/compare/record` makes them.
 
+use std::fs::{self, File};
 use std::io::Write;
 
 use tempfile::TempDir;
@@ -23,7 +24,10 @@ fn copy() -> (TempDir, PathBuf) {
 }
 
 fn read(folder: &TempDir) -> Result<FirstTree, ImportError> {
-    let files = Files::new(folder.path(), folder.path(), Verification::Digest);
+    read_files(&Files::new(LocalFiles, folder.path(), folder.path(), Trust::default()))
+}
+
+fn read_files(files: &Files) -> Result<FirstTree, ImportError> {
     files.read(files.position()?.expect("there is data"))
 }
 
@@ -156,4 +160,46 @@ fn a_restored_tree_has_no_sessions_and_no_ephemeral_nodes() {
             && tree.get("/before/two").is_some()
     );
     assert_eq!(base, 2 << 32);
+}
+
+/// ZooKeeper 3.9.6 does not start there (ZOOKEEPER-2967).
+#[test]
+fn logs_are_read_beside_the_snapshots_unless_their_own_folder_has_some_too() {
+    let ((folder, files), logs) = (copy(), tempfile::tempdir().expect("a temporary folder"));
+    let apart = Files::new(LocalFiles, folder.path(), logs.path(), Trust::default());
+    assert!(read_files(&apart).expect("it is whole").has_node("/after/live"));
+    fs::create_dir(&apart.logs).expect("it is writable");
+    fs::copy(files.join("log.1"), apart.logs.join("log.1")).expect("it is writable");
+    assert!(matches!(read_files(&apart), Err(ImportError::TwoFolders { .. })));
+}
+
+/// ZooKeeper 3.4 leaves such a folder, and later versions need the same setting (ZOOKEEPER-3056).
+#[test]
+fn a_whole_log_without_a_snapshot_is_read_on_trust() {
+    let (folder, files) = copy();
+    for name in ["snapshot.0", "snapshot.15"] {
+        fs::remove_file(files.join(name)).expect("it is there");
+    }
+    assert!(matches!(read(&folder), Err(ImportError::NoSnapshot(_))));
+    let trust = Trust { needs_no_snapshot: true, ..Trust::default() };
+    let trusted = Files::new(LocalFiles, folder.path(), folder.path(), trust);
+    assert!(read_files(&trusted).expect("it is whole").has_node("/before/two"));
+    fs::remove_file(files.join("log.1")).expect("it is there");
+    assert!(read_files(&trusted).expect_err("missing").to_string().contains("are missing"));
+}
+
+#[test]
+fn an_imported_session_outlasts_its_timeout_but_not_for_ever() {
+    let first = read(&copy().0).expect("it is whole");
+    let (timeout_ms, _) = first.sessions.values().next().expect("there is a session");
+    let timeout_s = u64::from(timeout_ms.unsigned_abs()) / 1000;
+    crate::service::Shared::new(Default::default(), 0).with(|service| {
+        for (index, command) in (1..).zip(first.commands(1, &Default::default(), Origin::Empty)) {
+            let payload = &command[jangada::entry::EntryBuilder::buffer(0).len()..];
+            service.apply(payload, index, 0).expect("it is valid");
+        }
+        let expiries = [0, timeout_s + 29, timeout_s + 31]
+            .map(|now| service.expire(Some(1), std::time::Duration::from_secs(now)).len());
+        assert_eq!(expiries, [0, 0, 1]);
+    });
 }

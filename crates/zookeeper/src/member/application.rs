@@ -5,37 +5,49 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use jangada::raw::Handle;
-use jangada_ops::prometheus::Exposition;
+use jangada_ops::prometheus::{Exposition, Kind};
 use jangada_ops::{Application, Published, Usage};
 
 use super::roster::HasEnsemble;
-use super::{COMMAND_VERSION, Context, server_of};
+use super::{COMMAND_VERSION, server_of};
 use crate::ensemble::Ensemble;
 use crate::machine::Machine;
 use crate::service::Shared;
-use crate::state::Command;
+use crate::state::{Command, Origin};
 
 /// The tree may use the process's memory limit divided by this number. The rest is for the clients,
 /// and for a second tree while a snapshot is loaded.
 const MEMORY_DIVISOR: u64 = 2;
 
 /// The ZooKeeper service as an [`Application`] of `jangada-ops`.
-pub(crate) struct TreeApplication {
+#[derive(Debug)]
+pub struct TreeApplication {
     service: Shared,
     handle: Handle<Machine>,
     memory_bytes_max: u64,
 }
 
 impl TreeApplication {
-    pub(crate) fn new(context: &Context, handle: Handle<Machine>) -> TreeApplication {
-        let service = context.service.clone();
-        let memory_bytes_max =
-            context.config.memory_limit.map_or(u64::MAX, |limit| limit / MEMORY_DIVISOR);
+    /// Joins a `service` with the `handle` of the member that applies commands to it.
+    /// `memory_limit` is that of the process, in bytes.
+    #[must_use]
+    pub fn new(service: Shared, handle: Handle<Machine>, memory_limit: Option<u64>) -> Self {
+        let memory_bytes_max = memory_limit.map_or(u64::MAX, |limit| limit / MEMORY_DIVISOR);
         TreeApplication { service, handle, memory_bytes_max }
+    }
+
+    /// The service.
+    #[must_use]
+    pub fn service(&self) -> &Shared {
+        &self.service
     }
 }
 
 impl HasEnsemble for TreeApplication {
+    fn origin(&self) -> Origin {
+        self.service.with(|service| service.state().origin())
+    }
+
     fn ensemble(&self) -> Option<(Arc<Ensemble>, i64)> {
         self.service.with(|service| {
             let state = service.state();
@@ -98,6 +110,13 @@ impl Application for TreeApplication {
         Usage::default()
     }
 
-    /// Adds nothing, because `front/status.rs` exposes the metrics of the tree and the connections.
-    fn expose(&self, _: &mut Exposition) {}
+    /// Adds the tree's memory. `front/status.rs` exposes the metrics that ZooKeeper has too.
+    fn expose(&self, exposition: &mut Exposition) {
+        exposition
+            .family("jangada_tree_bytes", Kind::Gauge, "The memory of the tree and the sessions.")
+            .sample(&[], self.service.with(|service| service.state().memory_bytes()));
+        exposition
+            .family("jangada_tree_limit_bytes", Kind::Gauge, "The memory that they may take.")
+            .sample(&[], self.memory_bytes_max);
+    }
 }

@@ -1,35 +1,44 @@
 //! Sends a new cluster its first tree: an empty one, ZooKeeper's, or that of a backup.
 //!
-//! Only the leader sends the tree, because two senders would keep restarting each other's attempts.
-//! But Raft may elect any founder, and the tree must come from a founder with the newest data. So a
-//! leader without that data transfers its leadership, until a suitable member leads.
+//! Any founder whose data is good enough may send the tree, whether it leads or not. Two senders
+//! would keep restarting each other's attempts, so they take turns, in the order of
+//! [`Terms::senders`]. The first begins at once. The others begin if no part has arrived for a
+//! while, which is longer for each, and whoever sees another's attempt gives way. So a sender that
+//! fails is replaced, and a cluster that has none left waits under its leader.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Seek};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jangada::ProposeError;
-use jangada_ops::Runtime;
 use jangada_ops::backup::{BackupError, Key, Location, Repository};
-use jangada_ops::joining::EventKind;
+use jangada_ops::joining::{EventKind, Site};
+use jangada_ops::{Cluster, Runtime};
 
-use super::folder::{Folder, Identity};
 use super::founding::Terms;
-use super::{COMMAND_VERSION, Context, RunError, random};
+use super::moving::Mover;
+use super::{COMMAND_VERSION, RunError};
 use crate::config::Config;
 use crate::ensemble::Ensemble;
-use crate::import::{self, Files};
-use crate::state::FirstTree;
+use crate::import::{self, FileSystem};
+use crate::state::{FirstTree, Origin, Phase};
 
-/// How often a member checks whether it leads, while the cluster has no tree. Clients are waiting,
-/// so the interval is short.
+/// How often a member looks at its state while the cluster has no tree. Clients are waiting, so the
+/// interval is short.
 const INTERVAL: Duration = Duration::from_millis(10);
 
 /// How often a member says that the cluster still has no tree.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// For how many election timeouts without a new part a sender waits for each one before it.
+const TURN_TIMEOUTS: u32 = 3;
+
+/// Each failed attempt lets its sender wait for one more turn, up to so many. Senders on slow disks
+/// thus stop interrupting each other.
+const TURNS_MAX: usize = 10;
 
 /// How many parts of the tree may be proposed and not yet applied: enough to keep the disks busy,
 /// and far below the library's limit.
@@ -38,61 +47,138 @@ const PARTS_IN_FLIGHT: usize = 16;
 /// The base of the zxids in a new ensemble without data. As in ZooKeeper, they begin in epoch 1.
 const ENSEMBLE_BASE: i64 = 1 << 32;
 
-/// Returns once the cluster has its first tree. While this member leads, it either sends the tree
-/// or transfers its leadership.
-///
-/// # Errors
-/// If this server has to send the tree, and cannot read its source or has no space for it.
-pub(crate) async fn ensure(
-    context: &Arc<Context>,
-    folder: &Folder,
-    identity: &Identity,
-) -> Result<(), RunError> {
-    let member = context.member();
-    let Terms { has_first_tree, awaits_backup, .. } = identity.terms;
-    let may_send =
-        if awaits_backup { context.config.restore_from.is_some() } else { has_first_tree };
-    let (mut has_sent, mut reported) = (false, Instant::now());
-    while !context.service.with(|service| service.is_open()) {
-        if !may_send && reported.elapsed() >= REPORT_INTERVAL {
-            reported = Instant::now();
-            report_wait(awaits_backup);
-        }
-        if member.leads_in().is_none() {
-            tokio::time::sleep(INTERVAL).await;
-        } else if may_send {
-            let context = Arc::clone(context);
-            let identity = identity.clone();
-            let scratch = folder.path().join("restoring");
-            member.compute(move || send(&context, &identity, &scratch)).await?;
-            has_sent = true;
-        } else {
-            let peers: Vec<_> =
-                context.handle().with_status(|status| status.connected.keys().copied().collect());
-            // Leaders that always chose the same successor might never reach the right member.
-            let turn = random()? as usize % peers.len().max(1);
-            let _ = context.handle().transfer_leadership(peers.get(turn).copied()).await;
-            tokio::time::sleep(INTERVAL).await;
-        }
-    }
-    if context.config.restore_from.is_some() && !has_sent {
-        tracing::warn!(
-            "this server has not restored a backup, because the ensemble has a tree already; if \
-             that is the wrong one, remove all folders jangada, and start this server first"
-        );
-    }
-    Ok(())
-}
+/// Reads the backup that a server is to restore. It blocks the calling thread.
+pub type Restore = Arc<dyn Fn() -> Result<FirstTree, BackupError> + Send + Sync>;
 
-fn report_wait(awaits_backup: bool) {
-    let reason = match awaits_backup {
-        true => {
-            "it was founded to restore a backup; if that has failed, start any of its servers with \
-             --restore-from, or remove all folders jangada to begin in another way"
+impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
+    /// Returns once the cluster has its first tree, and sends that in this server's turn. `tree` is
+    /// what the server has read of its files already.
+    pub(super) async fn await_first_tree(
+        &self,
+        tree: &mut Option<FirstTree>,
+    ) -> Result<(), RunError> {
+        let Mover { member, servers, identity, .. } = *self;
+        let terms = &identity.terms;
+        let mut turn = match terms.origin {
+            Origin::Backup => (terms.is_founder && self.restore.is_some()).then_some(0),
+            _ => terms.senders.iter().position(|sender| *sender == servers.own),
+        };
+        let (mut seen, mut since, mut reported) = (self.phase(), member.now(), member.now());
+        while let phase @ Phase::Loading { parts, .. } = self.phase() {
+            let has_leader = member.status().leader.is_some();
+            if phase != seen {
+                reported = member.now();
+            }
+            if phase != seen || !has_leader {
+                (seen, since) = (phase, member.now());
+            }
+            let is_due = turn.filter(|_| has_leader).is_some_and(|turn| {
+                let turns = turn.max((parts > 0).into()).min(TURNS_MAX) as u32;
+                member.now() >= since + turns * TURN_TIMEOUTS * member.election_timeout()
+            });
+            // Without the barrier, a member that lags would take the tree for missing.
+            if !is_due || member.read_barrier().await.is_err() || self.phase() != seen {
+                if terms.is_founder && member.now() >= reported + REPORT_INTERVAL {
+                    reported = member.now();
+                    self.report_wait(terms);
+                }
+                member.pause(INTERVAL).await;
+            } else if let Some(tree) = tree {
+                self.send(tree).await?;
+                (turn, since) = (turn.map(|turn| turn + 1), member.now());
+            } else {
+                *tree = Some(self.read().await?);
+            }
         }
-        false => "a server with the newest data sends it; start all servers, and read their logs",
-    };
-    tracing::warn!(reason, "clients wait, because the ensemble has no tree yet");
+        Ok(())
+    }
+
+    fn report_wait(&self, Terms { origin, senders, .. }: &Terms) {
+        let reason = match origin {
+            Origin::Backup => {
+                "it was founded to restore a backup; if that has failed, start any of its servers \
+                 with --restore-from"
+                    .to_owned()
+            }
+            _ => format!(
+                "it needs a majority of its founders, with one of the servers {senders:?}, which \
+                 have all the data; start them"
+            ),
+        };
+        let text = format!(
+            "clients wait, because the ensemble has no tree yet: {reason}, or stop all servers and \
+             remove their folders jangada to begin again"
+        );
+        tracing::warn!("{text}");
+        self.servers.joiner.reception().journal().set_waits(&[text]);
+    }
+
+    /// What the cluster begins with if this server sends the tree.
+    fn own_origin(&self) -> Origin {
+        match (self.identity.terms.origin, self.identity.moved_from) {
+            (Origin::Files { is_complete, .. }, Some(position)) => {
+                Origin::Files { position, is_complete }
+            }
+            (origin, _) => origin,
+        }
+    }
+
+    async fn read(&self) -> Result<FirstTree, RunError> {
+        let (files, restore) = (self.files.clone(), self.restore.clone());
+        Ok(match self.own_origin() {
+            Origin::Empty if self.identity.ensemble().servers.is_empty() => FirstTree::empty(0),
+            Origin::Empty => FirstTree::empty(ENSEMBLE_BASE),
+            Origin::Backup => {
+                let restore = restore.expect("only a server with a backup has a turn");
+                self.member.compute(move || restore()).await?
+            }
+            Origin::Files { position, .. } => {
+                self.member.compute(move || files.read(position)).await?
+            }
+        })
+    }
+
+    /// Makes one attempt to send the tree through the log. Only a lack of space is an error.
+    async fn send(&self, tree: &FirstTree) -> Result<(), RunError> {
+        let Mover { member, servers, identity, .. } = *self;
+        let version = if servers.has_reconfig { tree.base } else { 0 };
+        let ensemble = Ensemble { version, ..identity.ensemble().clone() };
+        let (own, origin) = (servers.joiner.random()?, self.own_origin());
+        let mut proposals = (tree.commands(own, &ensemble, origin))
+            .map(|command| member.handle().propose_buffer(command, COMMAND_VERSION));
+        let mut in_flight: VecDeque<_> = proposals.by_ref().take(PARTS_IN_FLIGHT).collect();
+        while let Some(oldest) = in_flight.pop_front() {
+            match (oldest.await, self.phase()) {
+                (Err(error @ ProposeError::NoSpace), _) => {
+                    return Err(io::Error::other(error).into());
+                }
+                (Err(error), _) => {
+                    tracing::warn!(%error, "the first tree has not arrived, and will be sent again");
+                    break;
+                }
+                (Ok(()), Phase::Loading { attempt, .. }) if attempt == own => {
+                    in_flight.extend(proposals.next());
+                }
+                (Ok(()), _) => break,
+            }
+        }
+        if self.with_state(|state| state.is_open() && state.origin() == origin) {
+            let (event, doubt) = match origin {
+                Origin::Empty => (EventKind::Founding, ""),
+                Origin::Backup => (EventKind::Restore, ""),
+                Origin::Files { position, is_complete: false } if position.zxid > 0 => (
+                    EventKind::Import,
+                    "; no majority of the servers had files, so acknowledged writes may be missing",
+                ),
+                Origin::Files { .. } => (EventKind::Import, ""),
+            };
+            let nodes = tree.tree.totals().nodes;
+            let text =
+                format!("the ensemble has its first tree: {origin}, with {nodes} nodes{doubt}");
+            servers.joiner.reception().journal().record(event, text);
+        }
+        Ok(())
+    }
 }
 
 /// Opens the backups at `location`, with the encryption key that the configuration names.
@@ -100,49 +186,9 @@ pub(crate) fn repository(config: &Config, location: &Location) -> Result<Reposit
     Repository::open(location, config.backup_key_file.as_deref().map(Key::read).transpose()?)
 }
 
-/// Reads this server's source, and makes one attempt to send the tree through the log. Blocks the
-/// calling thread. Most failed proposals are only logged, because the caller tries again.
-fn send(context: &Context, identity: &Identity, scratch: &Path) -> Result<(), RunError> {
-    let config = &context.config;
-    let first_tree = match (&config.restore_from, identity.moved_from) {
-        (Some(location), _) => download(&repository(config, location)?, scratch)?,
-        (None, Some(position)) => {
-            Files::new(&config.data_dir, &config.log_dir, config.verification).read(position)?
-        }
-        (None, None) => {
-            FirstTree::empty(if config.ensemble.servers.is_empty() { 0 } else { ENSEMBLE_BASE })
-        }
-    };
-    let version = if config.service.rules.has_reconfig { first_tree.base } else { 0 };
-    let ensemble = Ensemble { version, ..identity.ensemble().clone() };
-    let mut in_flight = VecDeque::new();
-    let sent = first_tree.send(random()?, &ensemble, |command| {
-        in_flight.push_back(context.handle().propose_buffer(command, COMMAND_VERSION));
-        let oldest = (in_flight.len() > PARTS_IN_FLIGHT).then(|| in_flight.pop_front()).flatten();
-        oldest.map_or(Ok(()), jangada::raw::Proposed::wait)
-    });
-    match sent.and_then(|()| in_flight.into_iter().try_for_each(jangada::raw::Proposed::wait)) {
-        Err(error @ ProposeError::NoSpace) => return Err(io::Error::other(error).into()),
-        Err(error) => {
-            tracing::warn!(%error, "the first tree has not arrived; a leader will send it again")
-        }
-        Ok(()) => {
-            let (event, source) = match (&config.restore_from, identity.moved_from) {
-                (Some(location), _) => (EventKind::Restore, format!("from a backup in {location}")),
-                (None, Some(_)) => (EventKind::Import, "from ZooKeeper's files".to_owned()),
-                (None, None) => (EventKind::Founding, "an empty one".to_owned()),
-            };
-            let nodes = first_tree.tree.totals().nodes;
-            let text = format!("the ensemble has its first tree, {source}, with {nodes} nodes");
-            context.servers.joiner.reception().journal().record(event, text);
-        }
-    }
-    Ok(())
-}
-
 /// Downloads the chosen backup and reads its tree. The temporary file `scratch` is unlinked as soon
 /// as it is open, so a crash during the download leaves nothing behind.
-fn download(repository: &Repository, scratch: &Path) -> Result<FirstTree, BackupError> {
+pub(crate) fn download(repository: &Repository, scratch: &Path) -> Result<FirstTree, BackupError> {
     let location = repository.location();
     let name = repository
         .chosen()?

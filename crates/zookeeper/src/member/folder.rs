@@ -6,6 +6,8 @@
 //! | `member/identity.json` | the [`Identity`] |
 //! | `member/log` | the library's log and snapshots |
 //! | `member.former` | what `member` held when the member was last removed |
+//! | `member.handed-back` | what it held when the tree was last handed back to ZooKeeper |
+//! | `hand-back` | locked while `--hand-back` runs (`hand_back.rs`) |
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -19,10 +21,10 @@ use serde::{Deserialize, Serialize};
 use super::RunError;
 use super::founding::Terms;
 use crate::ensemble::Ensemble;
-use crate::import::Position;
+use crate::state::Position;
 
 /// The version of `identity.json`.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 /// The folder with the present member's identity and log.
 const MEMBER: &str = "member";
@@ -32,16 +34,18 @@ const FORMER: &str = "member.former";
 /// Records which member of which cluster this server is. The identity is made durable before the
 /// log is created.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub struct Identity {
     version: u32,
     /// The admission that this server accepted, without its details.
-    pub(crate) admission: Admission,
+    pub admission: Admission,
     /// Those details. Their ensemble is updated after each change.
-    pub(crate) terms: Terms,
+    pub terms: Terms,
     /// The end of ZooKeeper's own data at the time of the admission; `None` if there was none.
     pub(crate) moved_from: Option<Position>,
     /// Whether a reconfig has given this server other ports than its file has.
     pub(crate) is_reassigned: bool,
+    /// The last zxid of the closed tree, once this server is about to hand that back.
+    pub closed_at: Option<i64>,
 }
 
 impl Identity {
@@ -51,7 +55,14 @@ impl Identity {
         moved_from: Option<Position>,
     ) -> io::Result<Identity> {
         let terms = Terms::take(&mut admission)?;
-        Ok(Identity { version: VERSION, admission, terms, moved_from, is_reassigned: false })
+        Ok(Identity {
+            version: VERSION,
+            admission,
+            terms,
+            moved_from,
+            is_reassigned: false,
+            closed_at: None,
+        })
     }
 
     pub(crate) fn ensemble(&self) -> &Ensemble {
@@ -127,11 +138,17 @@ impl Folder {
         if !has_log {
             return Ok(None);
         }
-        let read =
-            fs::read(self.identity_path()).and_then(|text| Ok(serde_json::from_slice(&text)?));
+        let read = fs::read(self.identity_path()).and_then(|text| {
+            let json: serde_json::Value = serde_json::from_slice(&text)?;
+            let other = json["version"].as_u64().filter(|version| *version != u64::from(VERSION));
+            Ok(match other {
+                Some(version) => Err(version),
+                None => Ok(serde_json::from_value(json)?),
+            })
+        });
         let problem = match read {
-            Ok(identity @ Identity { version: VERSION, .. }) => return Ok(Some(identity)),
-            Ok(Identity { version, .. }) => {
+            Ok(Ok(identity)) => return Ok(Some(identity)),
+            Ok(Err(version)) => {
                 format!("has the version {version}; start the program that wrote it")
             }
             Err(error) => format!(
@@ -160,7 +177,22 @@ impl Folder {
     /// Makes this server a newcomer by renaming `member` to `member.former`. Any older
     /// `member.former` is deleted.
     pub(crate) fn set_aside(&self) -> Result<(), RunError> {
-        let moved = remove(&self.former()).and_then(|()| fs::rename(self.member(), self.former()));
+        self.rename_member(&self.former())
+    }
+
+    /// Makes this server a newcomer whose data is all in ZooKeeper's files, so that nothing here
+    /// keeps it from founding a cluster.
+    pub(crate) fn retire(&self) -> Result<(), RunError> {
+        let retired = self.path.join("member.handed-back");
+        if self.has_former_data() {
+            let kept = self.member().join(FORMER);
+            fs::rename(self.former(), kept).map_err(|error| self.unusable(error))?;
+        }
+        self.rename_member(&retired)
+    }
+
+    fn rename_member(&self, path: &Path) -> Result<(), RunError> {
+        let moved = remove(path).and_then(|()| fs::rename(self.member(), path));
         moved.and_then(|()| sync(&self.path)).map_err(|error| self.unusable(error))
     }
 

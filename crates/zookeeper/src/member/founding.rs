@@ -18,6 +18,7 @@
 //! A founding can fail halfway. Its members then find no leader, and become newcomers again
 //! (`tasks.rs`).
 
+use std::cmp::Reverse;
 use std::io;
 
 use futures_util::future::join_all;
@@ -29,7 +30,8 @@ use serde::{Deserialize, Serialize};
 
 use super::servers::{Servers, ensemble_of, id_of, resolve};
 use super::{member_id, server_of};
-use crate::ensemble::Ensemble;
+use crate::ensemble::{Ensemble, ServerId};
+use crate::state::{Origin, Position, Surplus};
 
 /// The placeholder address of a standalone server, which no peer ever dials.
 const NO_ADDRESS: &str = "http://localhost:0";
@@ -39,11 +41,11 @@ const NO_ADDRESS: &str = "http://localhost:0";
 pub struct Terms {
     /// Whether the members of the admission are the cluster's first configuration.
     pub is_founder: bool,
-    /// Whether the newcomer has the newest data, and so may send the first tree.
-    pub has_first_tree: bool,
-    /// Whether the cluster was founded to restore a backup. It then begins with nothing else, and
-    /// whichever member is given a backup sends the first tree.
-    pub awaits_backup: bool,
+    /// What the cluster has begun with or, for a founder, the best that it may begin with. If that
+    /// is a backup, whichever founder is given one sends the first tree.
+    pub origin: Origin,
+    /// The founders whose own data may become the first tree, with the newest first.
+    pub senders: Vec<ServerId>,
     /// The servers that should be members.
     pub ensemble: Ensemble,
     /// The zxid at which `ensemble` was set; -1 before the cluster has its first tree.
@@ -90,17 +92,11 @@ pub async fn found<S: Site, R: Runtime>(
     members.sort_by_key(|member| member.id);
     let list = MemberList { cluster: joiner.random()?, members, ..MemberList::default() };
 
+    let (origin, senders) = origin_of(census);
+    let terms = Terms { is_founder: true, origin, senders, ensemble, ensemble_zxid: -1 };
     let admission = |server: &Declared, newcomer: &Newcomer| {
         let mut ids = list.members.iter().map(|member| member.id);
         let member = ids.find(|member| Some(server_of(*member)) == id_of(&server.name));
-        let has_first_tree = newcomer.holdings.source == census.source();
-        let terms = Terms {
-            is_founder: true,
-            has_first_tree,
-            awaits_backup: census.source() == Source::Backup,
-            ensemble: ensemble.clone(),
-            ensemble_zxid: -1,
-        };
         let members = MemberList { member, ..list.clone() };
         Admission { ticket: newcomer.ticket, members, details: terms.encode() }
     };
@@ -111,4 +107,32 @@ pub async fn found<S: Site, R: Runtime>(
     join_all(others.into_iter().map(offer)).await;
     let (server, newcomer) = own.first().expect("the founder is a participant");
     Ok(admission(server, newcomer))
+}
+
+/// Returns the [`Terms::origin`] and the [`Terms::senders`] of a cluster that is founded now.
+fn origin_of(census: &Census) -> (Origin, Vec<ServerId>) {
+    let oldest_complete = census.oldest_complete_source();
+    let origin = |source| match source {
+        Source::Empty => Origin::Empty,
+        Source::Backup => Origin::Backup,
+        Source::Import { epoch, index } => Origin::Files {
+            position: Position { epoch, zxid: index },
+            is_complete: oldest_complete.is_some(),
+        },
+    };
+    let newest = origin(census.source());
+    let is_enough = |source| match newest {
+        Origin::Files { position, .. } => {
+            source >= oldest_complete.unwrap_or(census.source())
+                && origin(source).surplus_of(position) != Surplus::Writes
+        }
+        Origin::Empty => true,
+        Origin::Backup => false,
+    };
+    let mut senders: Vec<_> = (census.founders())
+        .filter(|(_, newcomer)| is_enough(newcomer.holdings.source))
+        .filter_map(|(server, own)| Some((Reverse(own.holdings.source), id_of(&server.name)?)))
+        .collect();
+    senders.sort_unstable();
+    (newest, senders.into_iter().map(|(_, server)| server).collect())
 }

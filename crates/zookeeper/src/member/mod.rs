@@ -20,6 +20,8 @@ mod application;
 pub(crate) mod first_tree;
 pub(crate) mod folder;
 pub(crate) mod founding;
+pub(crate) mod hand_back;
+pub(crate) mod moving;
 pub(crate) mod roster;
 pub(crate) mod servers;
 pub(crate) mod tasks;
@@ -30,7 +32,7 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
-pub(crate) use application::TreeApplication;
+pub use application::TreeApplication;
 use jangada::raw::{Handle, NodeMetrics};
 use jangada::{NodeError, NodeId};
 use jangada_listen::Limiter;
@@ -75,6 +77,12 @@ pub enum RunError {
     /// ZooKeeper's data cannot be taken over.
     #[error(transparent)]
     Import(#[from] ImportError),
+    /// ZooKeeper's folders cannot be renamed.
+    #[error(
+        "cannot rename ZooKeeper's folder version-2: {0}; dataDir and dataLogDir must be writable, \
+         and version-2 must not be a mount point"
+    )]
+    Fence(io::Error),
     /// The backups cannot be used.
     #[error("cannot use the backups: {0}")]
     Backup(#[from] BackupError),
@@ -101,6 +109,8 @@ pub(crate) struct Context {
     pub(crate) security: Arc<PeerSecurity>,
     /// Whether the declared servers have shown nothing that keeps the member from serving.
     pub(crate) is_checked: AtomicBool,
+    /// Whether the member has [moved in](moving::Mover::move_in) since.
+    pub(crate) has_moved_in: AtomicBool,
     /// The limiter of all ports for clients.
     pub(crate) limiter: Limiter,
     pub(crate) metrics: Arc<Metrics>,

@@ -33,6 +33,7 @@ use super::founding::Terms;
 use super::servers::{Servers, ensemble_of, id_of, resolve};
 use super::{Context, server_of};
 use crate::ensemble::{Ensemble, Server, ServerId};
+use crate::state::Origin;
 
 /// The pause between two rounds. A round costs next to nothing while all servers are connected.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
@@ -52,8 +53,11 @@ type Outcome = Result<(), Box<dyn Error>>;
 /// A replicated state that has an ensemble.
 pub trait HasEnsemble: Application {
     /// The ensemble, with the zxid at which it was set; `None` until the cluster has its first
-    /// tree.
+    /// tree, and once that is closed.
     fn ensemble(&self) -> Option<(Arc<Ensemble>, i64)>;
+
+    /// What the cluster has begun with.
+    fn origin(&self) -> Origin;
 
     /// The command that replaces the ensemble without a reconfig, and the command's version.
     fn declare_command(&self, ensemble: &Ensemble) -> (BytesMut, u16);
@@ -172,8 +176,8 @@ impl<A: HasEnsemble, S: Site, R: Runtime> Roster<'_, A, S, R> {
         let ensemble = ensemble.clone();
         let terms = Terms {
             is_founder: false,
-            has_first_tree: false,
-            awaits_backup: false,
+            origin: self.member.application().origin(),
+            senders: Vec::new(),
             ensemble,
             ensemble_zxid,
         };

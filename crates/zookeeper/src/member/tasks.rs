@@ -19,7 +19,7 @@ use super::{COMMAND_VERSION, Context, RunError};
 use crate::config::{Address, ServerFiles};
 use crate::ensemble::{Ensemble, Server};
 use crate::service::Mode;
-use crate::state::Command;
+use crate::state::{Command, Phase};
 use crate::tree::BUILT_IN;
 
 /// How often the tasks check for expired sessions, for the member's health, and for a new ensemble.
@@ -58,7 +58,8 @@ pub(crate) async fn follow_health(context: &Context) {
         let (before, mode) = context.service.with(|service| {
             let before = service.mode();
             let mode = match before {
-                _ if is_unhealthy => Mode::Down,
+                _ if is_unhealthy || service.state().phase() == Phase::Closed => Mode::Down,
+                _ if has_leader && !context.has_moved_in.load(Ordering::Relaxed) => Mode::Starting,
                 _ if has_leader => Mode::Serving,
                 _ if led_at.elapsed() < LEADERLESS_TIMEOUTS * config.election_timeout => before,
                 _ if config.has_read_only_mode && service.is_open() => Mode::ReadOnly,
@@ -73,7 +74,8 @@ pub(crate) async fn follow_health(context: &Context) {
             Mode::ReadOnly => tracing::warn!(
                 "there is no leader; serving only clients that accept read-only mode"
             ),
-            Mode::Down | Mode::Starting => {
+            Mode::Starting => tracing::info!("clients wait for the tree"),
+            Mode::Down => {
                 tracing::warn!(has_leader, is_unhealthy, "not serving clients")
             }
         }
@@ -85,6 +87,8 @@ pub(crate) async fn follow_health(context: &Context) {
 pub(crate) async fn follow_leaders(context: &Context) {
     let mut watch = context.handle().leadership();
     while let Some(leadership) = watch.changed().await {
+        let (leader, now) = (leadership.leader.map(|id| id.0), TokioRuntime.now());
+        context.service.with(|service| service.measurements.note_leader(leader, now));
         if leadership.leader.is_some() {
             context.service.with(|service| service.leader_changed());
         }
@@ -206,7 +210,7 @@ pub(crate) async fn back_up(
 pub(crate) async fn follow_ensemble(
     context: &Context,
     (folder, files): (&Folder, &ServerFiles),
-    mut identity: Identity,
+    identity: &mut Identity,
     mut listen: impl FnMut(&Address) -> Result<(), RunError>,
 ) {
     let config = &context.config;
@@ -242,7 +246,7 @@ pub(crate) async fn follow_ensemble(
             context.servers.declare(&ensemble);
             files.update(config.id, &ensemble);
         }
-        if let Err(error) = folder.save(&identity) {
+        if let Err(error) = folder.save(identity) {
             tracing::warn!(%error, "cannot record the new ensemble");
         } else if has_moved {
             return;

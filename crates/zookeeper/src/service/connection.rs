@@ -15,7 +15,7 @@ use super::statistics::Statistics;
 use super::watches::EventKind;
 use crate::acl::Identities;
 use crate::state::Password;
-use crate::wire::{Code, Put, put_frame, put_reply};
+use crate::wire::{Code, Put, op, put_frame, put_reply};
 
 /// Limits a connection's [backlog](Connection::backlog_bytes), as does the limiter's total for
 /// responses. A client reaches the limit if it does not read its events.
@@ -114,8 +114,8 @@ pub(crate) struct Connection {
     /// The part of `output` that could not wait for room: events, and the replies to reads that a
     /// later write would have overtaken.
     backlog_bytes: usize,
-    /// The arrival time of each request whose reply is in `output`, for the latency statistics.
-    pub(super) answered: Vec<Duration>,
+    /// Each request whose reply is in `output`, for the latency statistics.
+    pub(super) answered: Vec<Answered>,
     /// Whether the driver has been woken since the connection's last step.
     pub(super) is_woken: bool,
     /// The requests whose lines the driver has not taken yet; `None` without an audit log.
@@ -146,6 +146,13 @@ pub(super) struct Frame {
     pub(super) arrived: Duration,
     /// What the request counts for in [`Connection::held_bytes`].
     pub(super) memory_bytes: usize,
+}
+
+/// A request that has its reply.
+pub(super) struct Answered {
+    /// When the request arrived. A `Duration` would make the type half as large again.
+    pub(super) arrived_ns: u64,
+    pub(super) is_write: bool,
 }
 
 /// A request that has begun.
@@ -208,6 +215,13 @@ impl Frame {
 
     pub(super) fn operation(&self) -> i32 {
         self.parts().1.first_chunk().map_or(0, |bytes| i32::from_be_bytes(*bytes))
+    }
+
+    fn is_write(&self) -> bool {
+        let creates = [op::CREATE, op::CREATE2, op::CREATE_CONTAINER, op::CREATE_TTL];
+        let others =
+            [op::DELETE, op::SET_DATA, op::SET_ACL, op::MULTI, op::RECONFIG, op::CLOSE_SESSION];
+        creates.contains(&self.operation()) || others.contains(&self.operation())
     }
 }
 
@@ -300,7 +314,8 @@ impl Connection {
     pub(super) fn finish(&mut self, frame: &Frame) {
         self.held_bytes = self.held_bytes.saturating_sub(frame.memory_bytes);
         self.last_request = (frame.parts().0, frame.operation());
-        self.answered.push(frame.arrived);
+        let arrived_ns = frame.arrived.as_nanos() as u64;
+        self.answered.push(Answered { arrived_ns, is_write: frame.is_write() });
         self.statistics.sent += 1;
     }
 

@@ -52,6 +52,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The pause before an expiry is proposed again, if it has not been applied.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(1);
 
+/// What a session from ZooKeeper gets beyond its timeout, until its client has resumed it. That
+/// client has found no server during the move, and may have backed off for as long again.
+const MOVE_GRACE: Duration = Duration::from_secs(30);
+
 /// The times that decide until when a connection may send to its client. All are on the member's
 /// monotonic clock.
 #[derive(Debug, Default)]
@@ -211,7 +215,8 @@ impl Countdown {
         }
         for id in std::mem::take(&mut self.restarted) {
             if let Some(session) = state.sessions().get(&id) {
-                self.set(id, now + session.timeout());
+                let grace = if session.owner == 0 { MOVE_GRACE } else { Duration::ZERO };
+                self.set(id, now + session.timeout() + grace);
             }
         }
     }
@@ -311,7 +316,7 @@ impl Service {
         if self.mode == super::Mode::ReadOnly {
             self.close_silent_readers(now);
         }
-        let Some(term) = term else {
+        let Some(term) = term.filter(|_| self.is_open()) else {
             self.countdown = Countdown::default();
             return Vec::new();
         };

@@ -41,12 +41,14 @@ pub use connection::{Client, ConnectionId};
 use liveness::{Countdown, Touches};
 pub use liveness::{TAG_TOUCHES, TouchRound};
 pub use pipeline::{Quorum, Receipt, Refusal, Step, Wait};
-pub(crate) use statistics::Statistics;
+pub(crate) use statistics::{Measurements, Statistics, Summary};
 use watches::{EventKind, Watches};
 
 use crate::acl::{self, Acl, AclId, Rules};
 use crate::ensemble::ServerId;
-use crate::state::{Change, ChangeKind, Command, Effects, FirstTree, Outcome, State};
+use crate::state::{
+    Change, ChangeKind, Command, Effects, FirstTree, Origin, Outcome, Phase, State,
+};
 use crate::tree;
 use crate::wire::Malformed;
 
@@ -113,6 +115,7 @@ pub struct Service {
     /// The deadlines of all sessions, while this member leads.
     countdown: Countdown,
     statistics: Statistics,
+    pub(crate) measurements: Measurements,
     /// The buffers for applying a command, which are kept to avoid allocations.
     effects: Effects,
     /// The tasks to wake once the lock is released.
@@ -138,6 +141,7 @@ impl Shared {
             touches: Touches::default(),
             countdown: Countdown::default(),
             statistics: Statistics::default(),
+            measurements: Measurements::default(),
             effects: Effects::default(),
             woken: Vec::new(),
         })))
@@ -162,19 +166,26 @@ impl Shared {
 /// service does not [open](Service::is_open), try again with another `attempt`.
 #[must_use]
 pub fn empty_tree(attempt: u64) -> Vec<bytes::BytesMut> {
-    let mut commands = Vec::new();
-    let Ok(()) = FirstTree::empty(0).send(attempt, &Default::default(), |command| {
-        commands.push(command);
-        Ok::<(), std::convert::Infallible>(())
-    });
-    commands
+    FirstTree::empty(0).commands(attempt, &Default::default(), Origin::Empty).collect()
 }
 
 impl Service {
-    /// Whether the cluster has its first tree.
+    /// Whether the cluster has its first tree, and has not been closed to hand it back.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.state.is_open()
+    }
+
+    /// Whether the cluster has its first tree, which may have been closed since.
+    #[must_use]
+    pub fn has_tree(&self) -> bool {
+        !matches!(self.state.phase(), Phase::Loading { .. })
+    }
+
+    /// Whether a node exists as of the last applied command.
+    #[must_use]
+    pub fn has_node(&self, path: &str) -> bool {
+        self.state.tree().get(path).is_some()
     }
 
     /// Whether a session exists as of the last applied command.
@@ -211,7 +222,7 @@ impl Service {
         self.announce_all(&effects.changes);
         match outcome {
             Outcome::Nothing => {}
-            Outcome::Opened => {
+            Outcome::Opened | Outcome::Closed => {
                 self.countdown = Countdown::default();
                 self.close_sessions();
             }
@@ -331,7 +342,11 @@ impl Service {
     /// Sends an event to the connections that watch `path`. A watcher that may not read the node
     /// gets no event, but its one-shot watch is removed all the same.
     fn fire(&mut self, kind: EventKind, path: &str, acl: &Acl, verdicts: &mut Verdicts) {
-        for id in self.watches.trigger(kind, path) {
+        let watchers = self.watches.trigger(kind, path);
+        if !watchers.is_empty() {
+            self.measurements.fired_watches[kind as usize - 1].observe(watchers.len() as f64);
+        }
+        for id in watchers {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             if verdicts.len() == VERDICTS_MAX {
                 verdicts.clear();

@@ -160,6 +160,8 @@ impl Service {
         let mut step = Step::default();
         let mut pipeline = self.pipeline(id).expect("it is connected");
         pipeline.connection.wanted_bytes = 0;
+        let mut bytes: usize = 0;
+        let frames = frames.into_iter().inspect(|frame| bytes += size_of::<i32>() + frame.len());
         let received = pipeline.receive(frames, now);
         pipeline.repeat(&mut step);
         pipeline.advance();
@@ -173,6 +175,7 @@ impl Service {
         let connection = self.connections.get_mut(&id).expect("it is connected");
         connection.is_woken = false;
         self.statistics.received += received;
+        self.measurements.received_bytes += bytes as u64;
         // A request that begins also counts as a sign of life, because a client's pings cannot get
         // through while its pipeline is full.
         if received + begun > 0 {
@@ -185,11 +188,16 @@ impl Service {
             && self.touches.may_send(id, connection, now, &mut self.woken)
         {
             step.output = connection.take_output();
-            self.statistics.take_sent(
-                &mut connection.statistics,
-                connection.answered.drain(..),
-                now,
-            );
+            let measured = &mut self.measurements;
+            let arrivals = connection.answered.drain(..).map(|request| {
+                let arrived = Duration::from_nanos(request.arrived_ns);
+                match request.is_write {
+                    true => measured.writes.observe_ms(now.saturating_sub(arrived)),
+                    false => measured.reads.observe_ms(now.saturating_sub(arrived)),
+                }
+                arrived
+            });
+            self.statistics.take_sent(&mut connection.statistics, arrivals, now);
         }
         connection.memory.settle(connection.output.len());
         // A connection must not wait for memory while it holds some. Once its output is sent, the

@@ -1,5 +1,6 @@
-//! The counts that the four-letter words show.
+//! The counts that the four-letter words and the metrics show.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Counts of one connection, or of the whole member, since the start or the last reset.
@@ -50,5 +51,76 @@ impl Statistics {
         self.latency_last = latency;
         self.latency_sum += latency;
         self.replies += 1;
+    }
+}
+
+/// What a member has measured since its start. Prometheus computes rates from these figures, so no
+/// word resets them. Times are in milliseconds.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Measurements {
+    pub(crate) received_bytes: u64,
+    pub(crate) reads: Summary,
+    pub(crate) writes: Summary,
+    /// How many watches a change has fired, for each type of event in the order of their numbers.
+    pub(crate) fired_watches: [Summary; 4],
+    pub(crate) syncs: SharedSummary,
+    pub(crate) snapshots: SharedSummary,
+    pub(crate) elections: Summary,
+    /// When the member learnt of its newest leader, on the monotonic clock.
+    pub(crate) elected_at: Duration,
+    leaderless_since: Option<Duration>,
+}
+
+impl Measurements {
+    /// Records that the member has another leader, or none.
+    pub(crate) fn note_leader(&mut self, leader: Option<u64>, now: Duration) {
+        let since = self.leaderless_since.take().unwrap_or(now);
+        if leader.is_some() {
+            self.elections.observe_ms(now.saturating_sub(since));
+            self.elected_at = now;
+        } else {
+            self.leaderless_since = Some(since);
+        }
+    }
+
+    pub(crate) fn elections_begun(&self) -> u64 {
+        self.elections.count + u64::from(self.leaderless_since.is_some())
+    }
+}
+
+/// The number, the sum and the extremes of some observations.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Summary {
+    pub(crate) count: u64,
+    pub(crate) sum: f64,
+    pub(crate) min: f64,
+    pub(crate) max: f64,
+}
+
+impl Summary {
+    pub(super) fn observe(&mut self, value: f64) {
+        self.min = if self.count == 0 { value } else { self.min.min(value) };
+        self.max = self.max.max(value);
+        self.sum += value;
+        self.count += 1;
+    }
+
+    pub(super) fn observe_ms(&mut self, time: Duration) {
+        self.observe(1000.0 * time.as_secs_f64());
+    }
+}
+
+/// A [`Summary`] with a lock of its own, so that a thread that writes files never waits for the
+/// service.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SharedSummary(Arc<Mutex<Summary>>);
+
+impl SharedSummary {
+    pub(crate) fn observe_ms(&self, time: Duration) {
+        self.0.lock().expect("a panic stops the process").observe_ms(time);
+    }
+
+    pub(crate) fn get(&self) -> Summary {
+        *self.0.lock().expect("a panic stops the process")
     }
 }

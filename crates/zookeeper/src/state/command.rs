@@ -5,7 +5,9 @@ use std::borrow::Cow;
 use bytes::{BufMut, BytesMut};
 use jangada::entry::EntryBuilder;
 
+use super::Origin;
 use crate::acl::Caller;
+use crate::ensemble::ServerId;
 use crate::wire::{Malformed, Put, Reader, Request};
 
 /// The secret with which a client resumes its session.
@@ -36,6 +38,10 @@ pub(crate) enum Command<'a> {
     Declare(Cow<'a, str>),
     /// A part of the tree with which the cluster begins. Part 0 starts an attempt afresh.
     Load { attempt: u64, number: u64, part: Part<'a> },
+    /// Ends the service for good, so that the tree can be handed back to ZooKeeper.
+    Close,
+    /// Notes that this server has written the closed tree into ZooKeeper's folder.
+    HandedBack(ServerId),
 }
 
 /// A client's write, in the order of its connection.
@@ -71,7 +77,7 @@ pub(crate) enum Part<'a> {
     Sessions(&'a [u8]),
     /// Completes the tree. `digest` is the tree's expected digest, and all later zxids are above
     /// `base`.
-    Last { base: i64, digest: u64, ensemble: Cow<'a, str> },
+    Last { base: i64, digest: u64, ensemble: Cow<'a, str>, origin: Origin },
 }
 
 impl<'a> Command<'a> {
@@ -127,6 +133,11 @@ impl<'a> Command<'a> {
                 out.put_u64(*number);
                 part.encode(&mut out);
             }
+            Command::Close => out.put_u8(8),
+            Command::HandedBack(server) => {
+                out.put_u8(9);
+                out.put_u32(*server);
+            }
         }
         out
     }
@@ -165,6 +176,8 @@ impl<'a> Command<'a> {
                 number: reader.u64()?,
                 part: Part::decode(reader)?,
             },
+            [8] => Command::Close,
+            [9] => Command::HandedBack(ServerId::from_be_bytes(reader.array()?)),
             _ => return Err(Malformed),
         })
     }
@@ -203,11 +216,12 @@ impl<'a> Part<'a> {
                 out.put_u8(2);
                 out.put_slice(records);
             }
-            Part::Last { base, digest, ensemble } => {
+            Part::Last { base, digest, ensemble, origin } => {
                 out.put_u8(3);
                 out.put_i64(*base);
                 out.put_u64(*digest);
                 out.put_string(ensemble);
+                origin.encode(out);
             }
         }
     }
@@ -220,6 +234,7 @@ impl<'a> Part<'a> {
                 base: reader.i64()?,
                 digest: reader.u64()?,
                 ensemble: reader.string()?,
+                origin: Origin::decode(reader)?,
             },
             _ => return Err(Malformed),
         })

@@ -6,12 +6,13 @@
 //! parts, and a new attempt can simply start again with part 0.
 
 use std::collections::BTreeMap;
+use std::iter;
 
 use bytes::{BufMut, BytesMut};
 
-use super::{Command, Effects, Moment, Outcome, Part, Password, Phase, Session, State};
+use super::{Command, Effects, Moment, Origin, Outcome, Part, Password, Phase, Session, State};
 use crate::ensemble::Ensemble;
-use crate::tree::{Node, Stored, Tree};
+use crate::tree::{Loader, Node, Stored, Tree};
 use crate::wire::{Malformed, Put, Reader, put_acl};
 
 /// The size at which a part is full. Applying a part takes about a millisecond, so heartbeats are
@@ -20,7 +21,7 @@ const PART_BYTES: usize = 512 << 10;
 
 /// The tree and the sessions with which a new cluster begins.
 #[derive(Debug)]
-pub(crate) struct FirstTree {
+pub struct FirstTree {
     pub(crate) tree: Tree,
     /// The timeout in milliseconds and the password of each session.
     pub(crate) sessions: BTreeMap<i64, (i32, Password)>,
@@ -36,47 +37,56 @@ impl FirstTree {
         FirstTree { tree, sessions: BTreeMap::new(), base }
     }
 
-    /// Splits the tree into commands, and passes them to `propose` in order. Stops at the first
-    /// error. `attempt` tells these commands from those of other attempts.
-    pub(crate) fn send<E>(
+    /// Whether the tree has a node at `path`.
+    #[must_use]
+    pub fn has_node(&self, path: &str) -> bool {
+        self.tree.get(path).is_some()
+    }
+
+    /// Splits the tree into commands, which must be applied in order. `attempt` tells them from
+    /// those of other attempts.
+    pub(crate) fn commands(
         &self,
         attempt: u64,
         ensemble: &Ensemble,
-        mut propose: impl FnMut(BytesMut) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let mut numbers = 0..;
-        let mut send = |part: Part<'_>| {
-            let number = numbers.next().expect("the range has no end");
-            propose(Command::Load { attempt, number, part }.encode())
-        };
-        let mut records = Vec::new();
-        self.tree.root().try_walk("", |path, node| {
-            if records.len() >= PART_BYTES {
-                send(Part::Nodes(&records))?;
-                records.clear();
+        origin: Origin,
+    ) -> impl Iterator<Item = BytesMut> {
+        let (base, digest) = (self.base, self.tree.totals().digest);
+        let ensemble = ensemble.to_string().into();
+        let mut last = Some(Part::Last { base, digest, ensemble, origin });
+        let (mut nodes, mut sessions) = (self.tree.root().descendants(""), self.sessions.iter());
+        let (mut numbers, mut records) = (0.., Vec::new());
+        put_node(&mut records, "", self.tree.root());
+        iter::from_fn(move || {
+            while records.len() < PART_BYTES
+                && let Some((path, node)) = nodes.advance()
+            {
+                put_node(&mut records, path, node);
             }
-            records.put_string(path);
-            records.put_buffer(node.data.as_deref());
-            put_acl(&mut records, &node.acl);
-            node.stored.encode(&mut records);
-            Ok(())
-        })?;
-        send(Part::Nodes(&records))?;
-        records.clear();
-        for (id, (timeout_ms, password)) in &self.sessions {
-            if records.len() >= PART_BYTES {
-                send(Part::Sessions(&records))?;
-                records.clear();
-            }
-            records.put_i64(*id);
-            records.put_i32(*timeout_ms);
-            records.put_slice(password);
-        }
-        send(Part::Sessions(&records))?;
-        let base = self.base;
-        let digest = self.tree.totals().digest;
-        send(Part::Last { base, digest, ensemble: ensemble.to_string().into() })
+            let part = if records.is_empty() {
+                while records.len() < PART_BYTES
+                    && let Some((id, (timeout_ms, password))) = sessions.next()
+                {
+                    records.put_i64(*id);
+                    records.put_i32(*timeout_ms);
+                    records.put_slice(password);
+                }
+                if records.is_empty() { last.take()? } else { Part::Sessions(&records) }
+            } else {
+                Part::Nodes(&records)
+            };
+            let command = Command::Load { attempt, number: numbers.next()?, part }.encode();
+            records.clear();
+            Some(command)
+        })
     }
+}
+
+fn put_node(records: &mut Vec<u8>, path: &str, node: &Node) {
+    records.put_string(path);
+    records.put_buffer(node.data.as_deref());
+    put_acl(records, &node.acl);
+    node.stored.encode(records);
 }
 
 impl State {
@@ -98,12 +108,13 @@ impl State {
         match part {
             Part::Nodes(records) => self.load_nodes(Reader(records))?,
             Part::Sessions(records) => self.load_sessions(Reader(records))?,
-            Part::Last { base, digest, ensemble } => {
+            Part::Last { base, digest, ensemble, origin } => {
                 if digest != self.tree.totals().digest {
                     return Err(Malformed);
                 }
                 self.phase = Phase::Open { base };
                 self.zxid = base;
+                self.origin = origin;
                 let ensemble = ensemble.parse().map_err(|_| Malformed)?;
                 self.set_ensemble(
                     ensemble,
@@ -117,13 +128,14 @@ impl State {
     }
 
     fn load_nodes(&mut self, mut reader: Reader<'_>) -> Result<(), Malformed> {
+        let mut loader = Loader::new(&mut self.tree);
         while !reader.0.is_empty() {
             let path = reader.string()?;
             let data = reader.buffer()?;
-            let acl = self.tree.share(reader.acl()?);
-            self.tree.restore(&path, Node::new(&path, data, acl, Stored::decode(&mut reader)?))?;
+            let acl = loader.tree().share(reader.acl()?);
+            loader.add(&path, Node::new(&path, data, acl, Stored::decode(&mut reader)?))?;
         }
-        Ok(())
+        loader.finish()
     }
 
     fn load_sessions(&mut self, mut reader: Reader<'_>) -> Result<(), Malformed> {

@@ -28,24 +28,28 @@
 //! 1. A write takes effect at most once, and only after all earlier ones of its connection.
 //! 2. No write of a connection takes effect after its session has moved on, or has ended.
 //! 3. The zxid of a command is the state's base plus the command's index in the log.
+//! 4. Once the state is closed, neither the tree nor the sessions change.
 
 mod command;
 mod first_tree;
+mod origin;
 mod snapshot;
 mod writes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use command::Part;
 pub(crate) use command::{Command, Content, Owner, Password, SessionWrite};
-pub(crate) use first_tree::FirstTree;
+pub use first_tree::FirstTree;
+pub(crate) use origin::Surplus;
+pub use origin::{Origin, Position};
 use writes::Transaction;
 pub(crate) use writes::{Change, ChangeKind};
 
 use crate::acl::{self, Caller};
-use crate::ensemble::Ensemble;
+use crate::ensemble::{Ensemble, ServerId};
 use crate::tree::image::{Digest, Image};
 use crate::tree::{self, Lifetime, Node, Tree};
 use crate::wire::{Code, Malformed, Operation, Put, Reconfig, Request, Write, acl_bytes};
@@ -64,18 +68,23 @@ pub(crate) struct State {
     sessions: BTreeMap<i64, Session>,
     ensemble: Arc<Ensemble>,
     phase: Phase,
+    origin: Origin,
+    /// The servers that have handed the closed tree back to ZooKeeper.
+    handed_back: BTreeSet<ServerId>,
     /// The zxid of the last command that has taken effect.
     zxid: i64,
 }
 
-/// Whether the cluster has its first tree yet.
+/// The stages of a cluster's life.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+pub(crate) enum Phase {
     /// The first tree is on its way, and clients wait. `parts` counts the parts of the sender's
     /// `attempt` that have been applied.
     Loading { attempt: u64, parts: u64 },
     /// The first tree is complete. A command's zxid is `base` plus its index in the log.
     Open { base: i64 },
+    /// The tree is final, and no client is served.
+    Closed,
 }
 
 /// The replicated part of a client's session.
@@ -98,6 +107,8 @@ pub(crate) enum Outcome {
     Nothing,
     /// The first tree is complete.
     Opened,
+    /// The tree is final.
+    Closed,
     /// A session was opened, or has moved to a new owner. `previous` is 0 if it had no owner.
     Attached { session: i64, owner: Owner, previous: Owner },
     /// The session that this connection wanted has moved on, or has ended.
@@ -139,6 +150,8 @@ impl Default for State {
             sessions: BTreeMap::new(),
             ensemble: Arc::default(),
             phase: Phase::Loading { attempt: 0, parts: 0 },
+            origin: Origin::Empty,
+            handed_back: BTreeSet::new(),
             zxid: 0,
         }
     }
@@ -199,7 +212,20 @@ impl State {
         added == 0 || added < freed
     }
 
-    /// Whether the first tree is complete, so that clients can be served.
+    pub(crate) fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    /// What the cluster began with, once it has its first tree.
+    pub(crate) fn origin(&self) -> Origin {
+        self.origin
+    }
+
+    pub(crate) fn handed_back(&self) -> &BTreeSet<ServerId> {
+        &self.handed_back
+    }
+
+    /// Whether clients can be served.
     pub(crate) fn is_open(&self) -> bool {
         matches!(self.phase, Phase::Open { .. })
     }
@@ -229,10 +255,16 @@ impl State {
         effects.failed_part = None;
         let time_ms = time_ms.cast_signed();
         let Phase::Open { base } = self.phase else {
-            let Command::Load { attempt, number, part } = command else {
-                return Ok(Outcome::Nothing);
-            };
-            return self.load(attempt, number, part, time_ms);
+            match (self.phase, command) {
+                (Phase::Loading { .. }, Command::Load { attempt, number, part }) => {
+                    return self.load(attempt, number, part, time_ms);
+                }
+                (Phase::Closed, Command::HandedBack(server)) => {
+                    self.handed_back.insert(server);
+                }
+                _ => {}
+            }
+            return Ok(Outcome::Nothing);
         };
         let zxid = base.wrapping_add_unsigned(index);
         let now = Moment { zxid, time_ms };
@@ -262,8 +294,14 @@ impl State {
                 self.set_ensemble(text.parse().map_err(|_| Malformed)?, now, effects);
                 Outcome::Nothing
             }
-            // The session has moved on, or the cluster has its first tree already.
-            Command::Expire { .. } | Command::Load { .. } => Outcome::Nothing,
+            Command::Close => {
+                self.phase = Phase::Closed;
+                Outcome::Closed
+            }
+            // The session has moved on, or the command belongs to another phase.
+            Command::Expire { .. } | Command::Load { .. } | Command::HandedBack(_) => {
+                Outcome::Nothing
+            }
         };
         if outcome != Outcome::Nothing || !effects.changes.is_empty() {
             self.zxid = zxid;

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use bytes::BufMut;
 use jangada::raw::View;
 
-use super::{Phase, Session, State};
+use super::{Origin, Phase, Session, State};
 use crate::tree::image;
 use crate::wire::{Malformed, Put, Reader, put_frame};
 
 /// The version of the header.
-const VERSION: i32 = 1;
+const VERSION: i32 = 2;
 
 impl State {
     /// Captures the present state, so that another thread can write it out. The sessions are
@@ -43,17 +43,25 @@ impl State {
         Ok(state)
     }
 
-    /// Appends the header: the zxid, the phase, the ensemble and the sessions.
+    /// Appends the header: the zxid, the phase, the origin, the ensemble and the sessions.
     fn put_header(&self, out: &mut Vec<u8>) {
         out.put_i32(VERSION);
         out.put_i64(self.zxid);
-        out.put_u8(self.is_open().into());
         match self.phase {
-            Phase::Open { base } => out.put_i64(base),
             Phase::Loading { attempt, parts } => {
-                [attempt, parts].into_iter().for_each(|number| out.put_u64(number))
+                out.put_u8(0);
+                out.put_u64(attempt);
+                out.put_u64(parts);
             }
+            Phase::Open { base } => {
+                out.put_u8(1);
+                out.put_i64(base);
+            }
+            Phase::Closed => out.put_u8(2),
         }
+        self.origin.encode(out);
+        out.put_length(self.handed_back.len());
+        self.handed_back.iter().for_each(|server| out.put_u32(*server));
         out.put_string(&self.ensemble.to_string());
         out.put_length(self.sessions.len());
         for (id, Session { timeout_ms, password, owner, writes }) in &self.sessions {
@@ -71,10 +79,14 @@ impl State {
             return Err(Malformed);
         }
         let zxid = reader.i64()?;
-        let phase = match reader.bool()? {
-            true => Phase::Open { base: reader.i64()? },
-            false => Phase::Loading { attempt: reader.u64()?, parts: reader.u64()? },
+        let phase = match reader.array()? {
+            [0] => Phase::Loading { attempt: reader.u64()?, parts: reader.u64()? },
+            [1] => Phase::Open { base: reader.i64()? },
+            [2] => Phase::Closed,
+            _ => return Err(Malformed),
         };
+        let origin = Origin::decode(&mut reader)?;
+        let handed_back = reader.list(|reader| reader.array().map(u32::from_be_bytes))?;
         let ensemble = Arc::new(reader.string()?.parse().map_err(|_| Malformed)?);
         let sessions = reader.list(|reader| {
             let id = reader.i64()?;
@@ -86,6 +98,8 @@ impl State {
             sessions: sessions.into_iter().collect(),
             ensemble,
             phase,
+            origin,
+            handed_back: handed_back.into_iter().collect(),
             zxid,
             ..State::default()
         })

@@ -103,12 +103,14 @@ impl<'a> Transaction<'a> {
         session: i64,
         caller: &Caller<'_>,
     ) -> Result<(), Code> {
-        // ZooKeeper fails to decode a multi with an unknown create mode, so the whole request gets
-        // an error.
-        if operations
-            .iter()
-            .any(|operation| matches!(operation, Operation::Create(Create { mode: ..0 | 7.., .. })))
-        {
+        // ZooKeeper fails to decode a multi if a create without a TTL has a mode that is unknown or
+        // needs a TTL, so the whole request gets an error.
+        if operations.iter().any(|part| match part {
+            Operation::Create(Create { operation, mode: ..0 | 5.., .. }) => {
+                *operation != op::CREATE_TTL
+            }
+            _ => false,
+        }) {
             return Err(Code::MarshallingError);
         }
         let failure = operations.iter().enumerate().find_map(|(place, operation)| {
@@ -204,7 +206,7 @@ impl<'a> Transaction<'a> {
             Naming::Sequential => format!("{}{:010}", create.path, parent.stored.created).into(),
         };
         check_path(&path)?;
-        if self.tree.get(&path).is_some() {
+        if tree::split(&path).is_none_or(|(_, name)| parent.child(name).is_some()) {
             return Err(Code::NodeExists);
         }
         if let Lifetime::Ephemeral(_) = parent.stored.lifetime() {
@@ -219,12 +221,11 @@ impl<'a> Transaction<'a> {
         if create.operation != op::CREATE {
             self.effects.reply.put_stat(&node.stat());
         }
-        let parent = self.update_parent(&path, 1);
-        assert!(
-            self.tree.insert(&path, Arc::new(node)),
-            "the parent exists, and the node does not"
-        );
-        let kind = ChangeKind::Created { parent };
+        let (stored, parent) = self.tree.insert_new(&path, Arc::new(node), |parent| {
+            parent.created = parent.created.wrapping_add(1);
+            parent.pzxid = self.now.zxid;
+        });
+        let kind = ChangeKind::Created { parent: Parent { acl: parent.acl.clone(), stored } };
         self.effects.changes.push(Change { path: path.into(), acl, kind, usage });
         Ok(())
     }
@@ -283,17 +284,13 @@ impl<'a> Transaction<'a> {
         let node = self.tree.remove(path).expect("the node exists");
         let acl = node.acl.clone();
         let usage = Usage::between(Some(node.data_bytes()), None);
-        let kind = ChangeKind::Deleted { parent: self.update_parent(path, 0), node };
+        let kind = ChangeKind::Deleted { parent: self.update_parent(path), node };
         self.effects.changes.push(Change { path: path.into(), acl, kind, usage });
     }
 
-    /// Updates the parent of `path` after a change of its children: sets its `pzxid`, and adds
-    /// `created` to its count of created children. Returns the parent as it was before.
-    fn update_parent(&mut self, path: &str, created: i32) -> Parent {
-        let note = |parent: &mut Stored| {
-            parent.created = parent.created.wrapping_add(created);
-            parent.pzxid = self.now.zxid;
-        };
+    /// Sets the `pzxid` of a deleted node's parent. Returns the parent as it was before.
+    fn update_parent(&mut self, path: &str) -> Parent {
+        let note = |parent: &mut Stored| parent.pzxid = self.now.zxid;
         let path = tree::parent_of(path).expect("the root is never created or deleted");
         let (stored, parent) = self.tree.set_stored(path, note).expect("the parent exists");
         Parent { acl: parent.acl.clone(), stored }
@@ -301,6 +298,10 @@ impl<'a> Transaction<'a> {
 
     /// Returns the ACL to store when the caller asks for `requested`; see [`Caller::resolve`].
     fn resolve(&mut self, requested: &[AclEntry], caller: &Caller<'_>) -> Result<Acl, Code> {
+        // The most common ACL stands for itself.
+        if matches!(requested, [only] if acl::is_anyone(only)) {
+            return Ok(self.tree.share(requested.to_vec()));
+        }
         if let Some(acl) = self.resolved.get(requested) {
             return Ok(acl.clone());
         }

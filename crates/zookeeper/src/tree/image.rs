@@ -18,7 +18,7 @@ use std::sync::Arc;
 use bytes::BufMut;
 use simd_adler32::Adler32;
 
-use super::{Node, Stored, Tree};
+use super::{Loader, Node, Stored, Tree};
 use crate::acl::{self, Acl};
 use crate::wire::{Malformed, Put, Reader, put_acl};
 
@@ -107,7 +107,7 @@ impl Image {
 pub(crate) fn read(input: &mut dyn Read) -> io::Result<Loaded> {
     let mut source = Source::new(input);
     if source.record(|reader| Ok((reader.array()?, reader.i64()?)))?.0 != MAGIC {
-        return Err(io::Error::other("it is not a snapshot of ZooKeeper 3.5 or later"));
+        return Err(io::Error::other("it is not a snapshot of ZooKeeper"));
     }
     let sessions =
         source.record(|reader| reader.list(|reader| Ok((reader.i64()?, reader.i32()?))))?;
@@ -121,6 +121,7 @@ pub(crate) fn read(input: &mut dyn Read) -> io::Result<Loaded> {
     // ACL that the table lacks. Such a node gets an empty ACL until the replay of the log sets the
     // right one.
     let unknown = Acl::new(Vec::new());
+    let mut loader = Loader::new(&mut tree);
     let mut restore = |reader: &mut Reader<'_>| {
         let path = reader.string()?;
         if path == "/" {
@@ -129,11 +130,12 @@ pub(crate) fn read(input: &mut dyn Read) -> io::Result<Loaded> {
         let data = reader.buffer()?;
         let acl = acls.get(&reader.i64()?).unwrap_or(&unknown);
         let stored = Stored::decode(reader)?;
-        Ok(Some(tree.restore(&path, Node::new(&path, data, acl.clone(), stored))))
+        Ok(Some(loader.add(&path, Node::new(&path, data, acl.clone(), stored))))
     };
     while let Some(restored) = source.record(&mut restore)? {
         restored?;
     }
+    loader.finish()?;
     source.check_seal()?;
     let mut digest = None;
     if !source.is_at_end()? {

@@ -10,6 +10,7 @@
 //! through nodes that it does not change, except for the ancestors.
 
 pub(crate) mod image;
+mod loader;
 mod node;
 pub(crate) mod quota;
 
@@ -17,12 +18,13 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub(crate) use loader::Loader;
 pub(crate) use node::{Data, Lifetime, Node, Stored, TTL_MS_MAX};
 use quota::Usage;
 use smol_str::SmolStr;
 
 use crate::acl::{self, Acl, AclId};
-use crate::wire::{AclEntry, Malformed};
+use crate::wire::AclEntry;
 
 /// The path of the node whose data is the text of the ensemble.
 pub(crate) const CONFIG: &str = "/zookeeper/config";
@@ -38,6 +40,14 @@ const PARENT_BYTES: u64 = 448;
 
 /// What a node takes in addition, besides a copy of its path, if the server may delete it.
 const LISTED_BYTES: u64 = 80;
+
+/// With how many known ACLs a new one is compared before it is hashed, which takes far longer. Most
+/// trees have no more.
+const ACLS_COMPARED_MAX: usize = 8;
+
+/// Separates the names in a path. As an array it is found without a call of `memchr`, which costs
+/// more than it saves in texts this short.
+const SLASH: [char; 1] = ['/'];
 
 /// All nodes, with indexes that answer common questions without a walk of the tree.
 #[derive(Debug)]
@@ -148,7 +158,7 @@ impl Index {
 }
 
 impl Tree {
-    /// A tree with nothing but an empty root, to be filled by [`Tree::restore`].
+    /// A tree with nothing but an empty root, to be filled by a [`Loader`].
     pub(crate) fn bare() -> Tree {
         let acl = Acl::new(acl::for_anyone(acl::ALL));
         let root = Node::new("", Some(b""), acl, Stored::default());
@@ -168,21 +178,6 @@ impl Tree {
                 Arc::new(Node::new(path, Some(b""), acl, Stored { aversion, ..Stored::default() })),
             );
         }
-    }
-
-    /// Adds a node from a snapshot. An empty path stands for the root, whose content is replaced.
-    /// Fails if the path is taken or has no parent yet, or if the root is not persistent.
-    pub(crate) fn restore(&mut self, path: &str, node: Node) -> Result<(), Malformed> {
-        if !path.is_empty() {
-            return if self.insert(path, Arc::new(node)) { Ok(()) } else { Err(Malformed) };
-        }
-        if node.stored.owner != 0 {
-            return Err(Malformed);
-        }
-        self.set_data(path, node.data.clone());
-        self.set_acl(path, node.acl.clone());
-        self.set_stored(path, |stored| *stored = node.stored);
-        Ok(())
     }
 
     /// Returns the root. A clone of the `Arc` is a view that later writes do not change.
@@ -215,13 +210,27 @@ impl Tree {
         if self.get(parent).is_none_or(|parent| parent.child(name).is_some()) {
             return false;
         }
-        self.index.add(path, &node);
-        let parent = find_mut(&mut self.root, parent, node.usage()).expect("the parent exists");
-        if parent.child_count() == 0 {
-            self.index.totals.other_bytes += PARENT_BYTES;
-        }
-        parent.attach(name, node);
+        self.insert_new(path, node, |_| {});
         true
+    }
+
+    /// Adds a leaf whose parent is known to exist, and whose path is known to be free. `change`
+    /// alters the parent as in [`Tree::set_stored`], whose result this returns.
+    pub(crate) fn insert_new(
+        &mut self,
+        path: &str,
+        node: Arc<Node>,
+        change: impl FnOnce(&mut Stored),
+    ) -> (Stored, &Node) {
+        let (parent, name) = split(path).expect("the root is never created");
+        self.index.add(path, &node);
+        let modified = self.modify(parent, node.usage(), |parent| {
+            let old = parent.stored;
+            change(&mut parent.stored);
+            assert!(parent.attach(name, node), "the path is free");
+            old
+        });
+        modified.expect("the parent exists")
     }
 
     /// Removes a node, and all below it.
@@ -269,6 +278,10 @@ impl Tree {
 
     /// Returns the ACL with these entries, which is the shared copy if a node has it already.
     pub(crate) fn share(&self, entries: Vec<AclEntry>) -> Acl {
+        let mut first = self.index.acls.values().take(ACLS_COMPARED_MAX);
+        if let Some((known, _)) = first.find(|(known, _)| **known == *entries) {
+            return known.clone();
+        }
         let acl = Acl::new(entries);
         self.index.acls.get(acl.id()).map_or(acl, |(known, _)| known.clone())
     }
@@ -292,7 +305,7 @@ impl Tree {
 
 /// The path of a node's parent, which is `/` for a child of the root.
 pub(crate) fn parent_of(path: &str) -> Option<&str> {
-    path.rfind('/').map(|end| &path[..end.max(1)])
+    path.rfind(SLASH).map(|end| &path[..end.max(1)])
 }
 
 /// Whether a node may have this path: it is absolute, has no empty or relative name, and has only
@@ -307,13 +320,13 @@ pub(crate) fn is_valid_path(path: &str) -> bool {
 /// Returns the names from the root down to a node, such as `a` and `b` for `/a/b`; `None` if the
 /// path is not absolute.
 fn names(path: &str) -> Option<impl Iterator<Item = &str>> {
-    let mut names = if path == "/" { "" } else { path }.split('/');
+    let mut names = if path == "/" { "" } else { path }.split(SLASH);
     (names.next() == Some("")).then_some(names)
 }
 
 /// Splits a path into the parent's path and the node's name; `None` for the root.
-fn split(path: &str) -> Option<(&str, &str)> {
-    path.rsplit_once('/').filter(|(parent, name)| *parent != "/" && !name.is_empty())
+pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
+    path.rsplit_once(SLASH).filter(|(parent, name)| *parent != "/" && !name.is_empty())
 }
 
 /// Returns a node for writing, after copying each node on its path that a view shares. `change` is

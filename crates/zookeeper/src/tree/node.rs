@@ -1,6 +1,6 @@
 //! One node, with the subtree below it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -139,12 +139,22 @@ impl Node {
         Some(Arc::make_mut(child))
     }
 
-    /// Adds a child under a name that is not taken.
-    pub(super) fn attach(&mut self, name: &str, child: Arc<Node>) {
+    /// Gives a leaf all its children at once. Returns false if two have the same name.
+    pub(super) fn adopt(&mut self, all: Vec<(SmolStr, Arc<Node>)>) -> bool {
+        let count = all.len();
+        let name_bytes = all.iter().map(|(name, _)| name.len()).sum();
+        let usage = all.iter().fold(Usage::default(), |sum, (_, child)| sum.plus(child.usage()));
+        let by_name = all.into_iter().collect();
+        self.children = Some(Box::new(Children { by_name, name_bytes, usage }));
+        self.child_count() == count
+    }
+
+    /// Adds a child. Returns false if the name was taken, and the sums are then wrong.
+    pub(super) fn attach(&mut self, name: &str, child: Arc<Node>) -> bool {
         let children = self.children.get_or_insert_default();
         children.name_bytes += name.len();
         children.usage = children.usage.plus(child.usage());
-        children.by_name.insert(name.into(), child);
+        children.by_name.insert(name.into(), child).is_none()
     }
 
     pub(super) fn detach(&mut self, name: &str) -> Option<Arc<Node>> {
@@ -216,19 +226,18 @@ impl Node {
         if self.children.is_none() {
             return Ok(());
         }
-        let mut path = path.to_owned();
-        let mut ancestors = vec![(path.len(), self.children())];
-        while let Some((length, children)) = ancestors.last_mut() {
-            let Some((name, child)) = children.next() else {
-                ancestors.pop();
-                continue;
-            };
-            path.truncate(*length);
-            path.extend(["/", name]);
-            visit(&path, child)?;
-            ancestors.push((path.len(), child.children()));
+        let mut descendants = self.descendants(path);
+        while let Some((path, node)) = descendants.advance() {
+            visit(path, node)?;
         }
         Ok(())
+    }
+
+    /// The nodes below this one, whose path is `path`, in the order of [`Node::try_walk`].
+    pub(crate) fn descendants(&self, path: &str) -> Descendants<'_> {
+        let mut descendants = Descendants { path: path.to_owned(), ancestors: Vec::new() };
+        descendants.enter(self);
+        descendants
     }
 
     /// As [`Node::try_walk`], for a visitor that cannot fail.
@@ -237,6 +246,37 @@ impl Node {
             visit(path, node);
             Ok::<(), std::convert::Infallible>(())
         });
+    }
+}
+
+/// A walk through a subtree that can pause.
+pub(crate) struct Descendants<'a> {
+    path: String,
+    /// The length of each ancestor's path, and its children that are yet to come.
+    ancestors: Vec<(usize, btree_map::Iter<'a, SmolStr, Arc<Node>>)>,
+}
+
+impl<'a> Descendants<'a> {
+    /// Returns the next node, with its path.
+    pub(crate) fn advance(&mut self) -> Option<(&str, &'a Node)> {
+        loop {
+            let (length, children) = self.ancestors.last_mut()?;
+            let Some((name, child)) = children.next() else {
+                self.ancestors.pop();
+                continue;
+            };
+            visits::count(1);
+            self.path.truncate(*length);
+            self.path.extend(["/", name]);
+            self.enter(child);
+            return Some((&self.path, child));
+        }
+    }
+
+    fn enter(&mut self, node: &'a Node) {
+        if let Some(children) = &node.children {
+            self.ancestors.push((self.path.len(), children.by_name.iter()));
+        }
     }
 }
 

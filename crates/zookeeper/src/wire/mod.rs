@@ -215,7 +215,9 @@ impl<'a> Reader<'a> {
     /// Reads a `ustring`. Null counts as empty, because several clients send null for an empty
     /// string. As in Java, invalid UTF-8 becomes U+FFFD, which no path may contain.
     pub fn string(&mut self) -> Result<Cow<'a, str>, Malformed> {
-        Ok(String::from_utf8_lossy(self.buffer()?.unwrap_or_default()))
+        let bytes = self.buffer()?.unwrap_or_default();
+        // The strict check is several times as fast.
+        Ok(str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::from))
     }
 
     /// Reads a `vector`, and decodes each of its items with `item`. Null counts as empty.

@@ -145,7 +145,7 @@ impl<'a> Write<'a> {
     /// multi.
     fn decode(operation: i32, reader: &mut Reader<'a>) -> Result<Option<Write<'a>>, Malformed> {
         Ok(Some(match operation {
-            op::MULTI => Write::Multi(parts(reader, Operation::decode)?),
+            op::MULTI => Write::Multi(parts(reader, Operation::decode_part)?),
             op::SET_ACL => {
                 Write::SetAcl { path: reader.string()?, acl: reader.acl()?, version: reader.i32()? }
             }
@@ -190,6 +190,21 @@ impl<'a> Write<'a> {
 }
 
 impl<'a> Operation<'a> {
+    /// Decodes a part of a multi. There, ZooKeeper lets the mode of a create overrule its
+    /// operation: mode 4 always makes a container, and `CREATE_TTL` with a mode that has no TTL is
+    /// a plain create.
+    fn decode_part(operation: i32, reader: &mut Reader<'a>) -> Result<Option<Self>, Malformed> {
+        let mut part = Operation::decode(operation, reader)?;
+        if let Some(Operation::Create(create)) = &mut part {
+            create.operation = match (operation, create.mode) {
+                (_, 4) => op::CREATE_CONTAINER,
+                (op::CREATE_TTL, 0..=3) => op::CREATE,
+                _ => operation,
+            };
+        }
+        Ok(part)
+    }
+
     fn decode(operation: i32, reader: &mut Reader<'a>) -> Result<Option<Operation<'a>>, Malformed> {
         Ok(Some(match operation {
             op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {

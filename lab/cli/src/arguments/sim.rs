@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use jangada_sim::run::explore::SHRINK_RUNS_MAX;
 use jangada_sim::{FaultPlan, Scenario, Seed};
 use jangada_sim_etcd::WORLDS;
-use jangada_sim_joining::{EnsembleScenario, JoiningScenario};
+use jangada_sim_joining::{EnsembleScenario, JoiningScenario, MoveScenario};
 use jangada_sim_sharded::ShardedScenario;
 use jangada_sim_zookeeper::ZooKeeperScenario;
 
@@ -138,8 +138,8 @@ impl Sweep {
 }
 
 fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
-    let others: [&dyn Scenario; 4] =
-        [&JoiningScenario, &EnsembleScenario, &ShardedScenario, &ZooKeeperScenario];
+    let others: [&dyn Scenario; 5] =
+        [&JoiningScenario, &EnsembleScenario, &MoveScenario, &ShardedScenario, &ZooKeeperScenario];
     WORLDS.into_iter().chain(others)
 }
 

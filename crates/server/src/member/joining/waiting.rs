@@ -50,6 +50,7 @@ pub(in crate::member) fn wait(
     let settings = config.joining.as_ref().expect("the state is auto");
     let holdings = || Holdings {
         source: if settings.restore_from.is_some() { Source::Backup } else { Source::Empty },
+        is_reading: false,
         has_old_data: former_dir(config).exists(),
         never_starts_empty: settings.never_starts_empty,
     };
