@@ -72,6 +72,7 @@ jobs:
           - resty_etcd
           - consul
           - zookeeper_compare
+          - zookeeper_move
           - zookeeper_jobs
           - zookeeper_clients
           - zookeeper_java

@@ -281,8 +281,8 @@ def batches(items, size):
     return (items[start:start + size] for start in range(0, len(items), size))
 
 
-def walk(connection):
-    """Yields the path and `Node` of each node of a tree that nobody changes meanwhile."""
+def walk(connection, skipped=()):
+    """Yields the path and `Node` of each node of a tree, in which only `skipped` changes."""
     level = ["/"]
     while level:
         below = []
@@ -298,4 +298,4 @@ def walk(connection):
                     below += (child(path, name) for name in names)
                 hashed = None if data is None else hashlib.blake2b(data, digest_size=8).hexdigest()
                 yield path, Node(hashed, tuple(acl["acl"]), stat)
-        level = below
+        level = [path for path in below if path not in skipped]

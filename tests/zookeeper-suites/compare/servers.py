@@ -42,18 +42,19 @@ def free_port():
 
 
 @functools.cache
-def install_zookeeper(suites):
+def install_zookeeper(suites, version):
     """Installs Apache ZooKeeper in the folder `suites`, and returns the script that starts it."""
-    subprocess.run([Path(__file__).resolve().parents[1] / "install-zookeeper", suites], check=True)
-    return suites / "zookeeper/zkServer.sh"
+    installer = Path(__file__).resolve().parents[1] / "install-zookeeper"
+    subprocess.run([installer, suites, version], check=True)
+    return suites / (f"zookeeper-{version}" if version else "zookeeper") / "zkServer.sh"
 
 
 class Server:
     """A `zoo.cfg` and a data directory, on which either program can run."""
 
-    def __init__(self, suites, home, settings=None):
+    def __init__(self, suites, home, settings=None, version=""):
         self.suites, self.home, self.process = Path(suites).resolve(), home, None
-        self.port, self.data = free_port(), home / "data"
+        self.port, self.data, self.version = free_port(), home / "data", version
         self.data.mkdir(parents=True)
         settings = {
             "tickTime": 2000, "dataDir": self.data, "clientPort": self.port,
@@ -64,7 +65,8 @@ class Server:
 
     def start(self, program, jvm=None):
         if program == REAL:
-            script, properties = install_zookeeper(self.suites), PROPERTIES | REAL_PROPERTIES
+            script = install_zookeeper(self.suites, self.version)
+            properties = PROPERTIES | REAL_PROPERTIES
         else:
             script, properties = self.home / "zkServer.sh", PROPERTIES
             script.unlink(missing_ok=True)

@@ -4,12 +4,15 @@
   <groupId>jangada</groupId>
   <artifactId>zookeeper-server</artifactId>
   <version>0</version>
+  <properties>
+    <zookeeper.version>3.9.6</zookeeper.version>
+  </properties>
   <dependencies>
     <!-- Netty, which TLS needs, comes with it. -->
     <dependency>
       <groupId>org.apache.zookeeper</groupId>
       <artifactId>zookeeper</artifactId>
-      <version>3.9.6</version>
+      <version>${zookeeper.version}</version>
       <exclusions>
         <exclusion><groupId>ch.qos.logback</groupId><artifactId>*</artifactId></exclusion>
       </exclusions>
