@@ -1,5 +1,5 @@
-//! Scheduled backups to a directory, and clusters that start from them. `tests/chart` has those
-//! with an object store and encryption.
+//! Scheduled backups to a directory, and clusters that start from them. `tests/object-store` has
+//! those with an object store and encryption.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -22,6 +22,13 @@ fn scheduled(plan: Plan) -> Plan {
     plan.flag("backup-keep", 2).flag("backup-keep-daily", 0)
 }
 
+async fn start(plan: Plan) -> Cluster {
+    let mut cluster = plan.prepare();
+    std::fs::create_dir(cluster.home().join(FOLDER)).unwrap();
+    cluster.start_all().await;
+    cluster
+}
+
 fn jangada(cluster: &Cluster, words: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
     command.args(words).current_dir(cluster.home()).output().expect("the program runs")
@@ -31,14 +38,11 @@ fn url_of(folder: &Path) -> String {
     format!("file://{}/", folder.display())
 }
 
-/// The verified backups, oldest first.
+/// The full backups, oldest first.
 fn backups(cluster: &Cluster) -> Vec<Value> {
     let listed = jangada(cluster, &["snapshot", "list", FOLDER, "-o", "json"]);
-    if String::from_utf8_lossy(&listed.stderr).contains("does not exist") {
-        return Vec::new();
-    }
     let all: Vec<Value> = serde_json::from_slice(&listed.stdout).expect("it prints a list");
-    all.into_iter().filter(|backup| backup["verified"] == true).collect()
+    all.into_iter().filter(|backup| backup["state"] != "incomplete").collect()
 }
 
 async fn header(cluster: &Cluster) -> ResponseHeader {
@@ -49,31 +53,22 @@ async fn header(cluster: &Cluster) -> ResponseHeader {
 async fn put_and_back_up(cluster: &Cluster, member: usize, key: &str) -> i64 {
     let revision = until(async || cluster.client(member).put_key(key, "1").await.ok()).await;
     until(async || {
-        backups(cluster).pop().filter(|backup| backup["revision"].as_i64() >= Some(revision))
+        backups(cluster).pop().filter(|backup| backup["last_revision"].as_i64() >= Some(revision))
     })
     .await;
     revision
 }
 
 #[test]
-fn backups_are_taken_by_each_leader_pruned_and_retried_after_a_failure() {
+fn backups_are_taken_by_each_leader_pruned_and_never_put_into_another_folder() {
     run(LIMIT, async {
-        let mut cluster = scheduled(Plan::new(Program::Jangada, 3)).start().await;
+        let mut cluster = start(scheduled(Plan::new(Program::Jangada, 3))).await;
         let folder = cluster.home().join(FOLDER);
         put_and_back_up(&cluster, 0, "a").await;
         let oldest = backups(&cluster).remove(0);
         let save = ["snapshot", "save", &url_of(&folder), "--endpoints", &cluster.endpoints()];
         until(async || jangada(&cluster, &save).status.success().then_some(())).await;
 
-        // A leader continues the series once a receipt names a member that it knows.
-        until(async || {
-            let url =
-                backups(&cluster).into_iter().rfind(|backup| backup["cluster_id"].is_u64())?;
-            let file = format!("{}.sha256", url["url"].as_str()?.strip_prefix("file://")?);
-            let receipt = std::fs::read_to_string(file).ok()?;
-            (receipt.split_once("witnesses:")?.1.split_whitespace().count() == 3).then_some(())
-        })
-        .await;
         let leader = cluster.leader().await;
         cluster.kill(leader).await;
         let survivor = (leader + 1) % 3;
@@ -82,20 +77,18 @@ fn backups_are_taken_by_each_leader_pruned_and_retried_after_a_failure() {
         }
         let kept = until(async || Some(backups(&cluster)).filter(|kept| kept.len() == 3)).await;
         assert!(!kept.contains(&oldest));
-        assert_eq!(kept[0]["cluster_id"], Value::Null, "what an operator has saved stays");
-        let size = cluster.metric(survivor, "jangada_backup_size_bytes").await;
-        assert!(size > Some(0));
+        assert_eq!(kept[0]["manual"], true, "what an operator has saved stays");
 
-        // A file takes the folder's place. A backup may create the folder again in between.
-        until(async || {
-            let _ = std::fs::remove_dir_all(&folder);
-            std::fs::write(&folder, "").ok()
-        })
-        .await;
-        let failures = async || cluster.metric(survivor, "jangada_backup_failures_total").await;
-        until(async || failures().await.filter(|count| *count > 0)).await;
-        cluster.process(survivor).logged("cannot list, take or prune backups").await;
-        std::fs::remove_file(&folder).unwrap();
+        // The folder is missing, and then empty, until the operator accepts it with a backup.
+        std::fs::rename(&folder, folder.with_extension("unmounted")).unwrap();
+        cluster.process(survivor).logged("mount it").await;
+        std::fs::create_dir(&folder).expect("no member has created it");
+        let raised = async |name| cluster.metric(survivor, name).await.filter(|value| *value > 0);
+        until(async || raised("jangada_backup_wrong_folder").await).await;
+        assert!(raised("jangada_backup_failures_total").await.is_some());
+        assert!(raised("jangada_backup_size_bytes").await.is_some());
+        assert_eq!(backups(&cluster), [] as [Value; 0]);
+        until(async || jangada(&cluster, &save).status.success().then_some(())).await;
         put_and_back_up(&cluster, survivor, "e").await;
 
         for member in 0..3 {
@@ -119,17 +112,17 @@ async fn lose_all_disks(cluster: &mut Cluster) {
 #[test]
 fn a_cluster_that_has_lost_all_disks_starts_from_its_newest_backup_with_new_revisions() {
     run(LIMIT, async {
-        let mut cluster = scheduled(Plan::joining(3)).flag("restore-from", FOLDER).prepare();
-        std::fs::create_dir(cluster.home().join(FOLDER)).unwrap();
-        cluster.start_all().await;
+        let mut cluster = start(scheduled(Plan::joining(3)).flag("restore-from", FOLDER)).await;
         put_and_back_up(&cluster, 0, "saved").await;
         let mut seen = vec![header(&cluster).await];
         lose_all_disks(&mut cluster).await;
-        let originals = backups(&cluster);
+        let urls =
+            |cluster: &Cluster| Vec::from_iter(backups(cluster).iter().map(|it| it["url"].clone()));
+        let originals = urls(&cluster);
 
-        // Twice from the same backup. The second time, the cluster takes backups of its own.
-        for interval in ["--backup-interval=1h", "--backup-interval=1s"] {
-            (0..3).for_each(|member| cluster.start_with(member, &[interval]));
+        // Twice from the same backup. Only the second cluster reaches the folder with its own.
+        for url in ["--backup-url=missing", "--backup-url=backups"] {
+            (0..3).for_each(|member| cluster.start_with(member, &[url]));
             settled(&cluster, 3).await;
             let mut client = cluster.client(2);
             assert!(until(async || client.get_key("saved").await.ok()).await.is_some());
@@ -142,21 +135,52 @@ fn a_cluster_that_has_lost_all_disks_starts_from_its_newest_backup_with_new_revi
             }
             let revision = until(async || client.put_key("unsaved", "1").await.ok()).await;
             seen.push(ResponseHeader { revision, ..first });
-            if interval.ends_with('h') {
+            if url.ends_with("missing") {
                 lose_all_disks(&mut cluster).await;
             }
         }
         for key in ["a", "b", "c"] {
             put_and_back_up(&cluster, 0, key).await;
         }
-        assert!(backups(&cluster).starts_with(&originals), "no cluster prunes another's backups");
+        assert!(urls(&cluster).starts_with(&originals), "no cluster prunes another's backups");
+    });
+}
+
+#[test]
+fn continuous_backups_outlast_their_leader_and_undo_a_write_only_once() {
+    run(LIMIT, async {
+        let plan = Plan::joining(3).flag("backup-url", FOLDER).flag("restore-from", FOLDER);
+        let plan = plan.flag("backup-continuous", true).flag("backup-continuous-interval", "1s");
+        let mut cluster = start(plan).await;
+        settled(&cluster, 3).await;
+        put_and_back_up(&cluster, 0, "first").await;
+        let leader = cluster.leader().await;
+        cluster.kill(leader).await;
+        let survivor = (leader + 1) % 3;
+        let wanted = until(async || cluster.client(survivor).put_key("kept", "1").await.ok()).await;
+        let last = put_and_back_up(&cluster, survivor, "undone").await;
+        assert_eq!(backups(&cluster).len(), 1, "the rest is pieces");
+
+        let moment = format!("--restore-to={wanted}");
+        lose_all_disks(&mut cluster).await;
+        (0..3).for_each(|member| cluster.start_with(member, &[&moment]));
+        settled(&cluster, 3).await;
+        for (key, exists) in [("first", true), ("kept", true), ("undone", false)] {
+            let value = until(async || cluster.client(0).get_key(key).await.ok()).await;
+            assert_eq!(value.is_some(), exists, "{key}");
+        }
+        assert!(put_and_back_up(&cluster, 0, "later").await > last);
+
+        lose_all_disks(&mut cluster).await;
+        (0..3).for_each(|member| cluster.start_with(member, &[&moment]));
+        cluster.process(0).logged("was restored from this series or moment before").await;
     });
 }
 
 #[test]
 fn a_damaged_backup_founds_no_cluster_and_a_standby_keeps_its_revisions() {
     run(LIMIT, async {
-        let mut source = scheduled(Plan::new(Program::Jangada, 1)).start().await;
+        let mut source = start(scheduled(Plan::new(Program::Jangada, 1))).await;
         let revision = put_and_back_up(&source, 0, "a").await;
         source.kill(0).await;
         let url = backups(&source).pop().expect("there is one")["url"].as_str().unwrap().to_owned();

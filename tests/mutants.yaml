@@ -284,7 +284,7 @@ mutants:
 - name: move_ignores_logs_beside_snapshots
   bug: A move looks for ZooKeeper's logs only in dataLogDir
   find: jangada sim --seed 0 --seeds 1000 --world move
-  prints: a move loses no acknowledged write
+  prints: no server is refused without a cause
   edits:
   - file: crates/zookeeper/src/import/mod.rs
     before: "match (list(&self.snapshots)?, list(&self.logs)?) {"
@@ -316,6 +316,42 @@ mutants:
   - file: crates/zookeeper/src/import/fence.rs
     before: "if self.logs != self.snapshots {"
     after: "if true {"
+
+- name: backups_go_to_any_folder
+  bug: Backups go on in an empty directory while their share is not mounted
+  find: jangada sim --seed 0 --seeds 1000 --world backups
+  prints: another folder is reported
+  edits:
+  - file: crates/ops/src/backup/schedule.rs
+    before: "let recorded = recorded.map(|newest| newest.index);"
+    after: "let recorded = recorded.map(|newest| newest.index).filter(|_| false);"
+
+- name: restore_trusts_the_clock
+  bug: A restore takes the backup with the latest time
+  find: jangada sim --seed 0 --seeds 1000 --world backups
+  prints: a restore loses no more than the reported lag
+  edits:
+  - file: crates/ops/src/backup/restore.rs
+    before: "            _ => (reached, None),"
+    after: "            (Moment::Newest, _) => (*line.backups.iter().max_by_key(|it| it.name.taken_ms).unwrap(), None),\n            _ => (reached, None),"
+
+- name: rehearsal_ends_production
+  bug: A rehearsal in production's folder counts as its successor for ever
+  find: jangada sim --seed 0 --seeds 1000 --world backups
+  prints: a second cluster in the folder is reported
+  edits:
+  - file: crates/ops/src/backup/catalog.rs
+    before: "end.index >= line.newest().index()"
+    after: "end.index > 0"
+
+- name: restored_cluster_waits_an_interval
+  bug: A restored cluster waits an interval from each start before its first backup
+  find: jangada sim --seed 0 --seeds 1000 --world backups
+  prints: a restored cluster takes backups
+  edits:
+  - file: crates/ops/src/backup/schedule.rs
+    before: "        let (needs_full, has_read_all) = Default::default();"
+    after: "        let lineage = Lineage::decode(&self.subject.lineage());\n        if lineage.parent.is_some() && lineage.newest.is_none() { self.runtime.pause(interval).await; }\n        let (needs_full, has_read_all) = Default::default();"
 
 - name: new_member_does_not_follow_a_moved_leader
   bug: A new member never hears a leader that has moved since it gave out the member list

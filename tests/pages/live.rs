@@ -211,7 +211,7 @@ fn the_page_of_a_follower_shows_the_cluster_while_its_members_die() {
 fn keys_watches_leases_and_locks_appear_by_themselves() {
     run(LIMIT, async {
         let Some(browser) = Browser::start().await else { return };
-        let plan = Plan::new(Program::Jangada, 1).flag("backup-url", "backups");
+        let plan = Plan::new(Program::Jangada, 1).flag("backup-url", ".");
         let consul = format!("http://127.0.0.1:{}", free_port());
         let cluster = plan.flag("ui", "write").flag("listen-consul-urls", &consul).start().await;
         let api = Api::of(&cluster, 0);

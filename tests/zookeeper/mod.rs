@@ -323,6 +323,7 @@ fn a_scheduled_backup_and_a_downloaded_snapshot_each_begin_a_new_ensemble() {
             .ask("GET", "/commands/snapshot", &[("authorization", "digest super:test")], "")
             .await;
         fs::write(&file, snapshot.body).expect("it is writable");
+        fs::create_dir(&folder).expect("it is writable");
         old.configure(0, 1, &format!("jangada.backup.url={}", folder.display()));
         old.servers[0].kill().await;
         old.servers[0].spawn(&[]);

@@ -90,14 +90,14 @@ fn hand_back(config: &Config) -> Result<(), Failure> {
         };
     };
     let problem = match jangada_zookeeper::hand_back(config, report) {
-        Ok(HandBack::Closed { ready, waiting }) if waiting.is_empty() => {
+        Ok(HandBack::Closed { ready, waiting, .. }) if waiting.is_empty() => {
             return Ok(writeln!(
                 io::stdout(),
                 "The servers {ready:?} have all writes in ZooKeeper's folders. On each, stop \
                  Jangada and start ZooKeeper."
             )?);
         }
-        Ok(HandBack::Closed { ready, waiting }) => format!(
+        Ok(HandBack::Closed { ready, waiting, .. }) => format!(
             "writes have stopped, and ZooKeeper can start on the servers {ready:?}, but not on \
              {waiting:?}; if members are down there, start them and repeat this command; otherwise \
              see 'Go back' in docs/zookeeper/guide.md"

@@ -37,6 +37,7 @@ pub fn of_command(command: &Command) -> String {
         }
         // Each change of users and roles has its own log line.
         Command::Auth(_) => text.push_str("auth"),
+        Command::Lineage(_) => text.push_str("backup_lineage"),
         Command::Standby(_) => text.push_str("standby"),
         Command::Authenticated(_, command) => return of_command(command),
     }

@@ -273,7 +273,7 @@ async fn run_member(
     };
     let handle = opened.handle();
     let mut member = spawn_local(opened.run());
-    spawn_tasks(context, folder)?;
+    spawn_tasks(context)?;
     let duties = async {
         if let Err(verdict) = servers.joiner.check_start(context.member()).await {
             return Ok(Some(verdict));
@@ -457,7 +457,7 @@ fn open(
 
 /// Starts the member's background tasks: those of `jangada-ops`, and those for sessions,
 /// containers and backups.
-fn spawn_tasks(context: &Arc<Context>, folder: &Folder) -> Result<(), RunError> {
+fn spawn_tasks(context: &Arc<Context>) -> Result<(), RunError> {
     let member = context.member();
     let mut router = LeaderCallRouter::default();
     let spawner: Spawn = Rc::new(|task| drop(spawn_local(task)));
@@ -475,12 +475,7 @@ fn spawn_tasks(context: &Arc<Context>, folder: &Folder) -> Result<(), RunError> 
     spawn(context, async |context| tasks::collect(&context).await);
     if let Some(settings) = context.config.backup.clone() {
         let repository = first_tree::repository(&context.config, &settings.location)?;
-        let owner = jangada::wal::owner(&jangada::wal::FileDisk::read_only(folder.log())?);
-        let incarnation =
-            owner.map_err(|error| folder.unusable(error))?.map_or(0, |owner| owner.incarnation);
-        spawn(context, async move |context| {
-            tasks::back_up(&context, settings, repository, incarnation).await
-        });
+        spawn(context, async move |context| tasks::back_up(&context, settings, repository).await);
     }
     Ok(())
 }

@@ -144,7 +144,11 @@ fn open_file(disk: &DiskHandle) -> io::Result<Box<dyn StorageBackend>> {
     Ok(in_smallest_pieces(file))
 }
 
-fn open_storage(disk: &DiskHandle) -> io::Result<Storage> {
+/// Opens the files of a store on a disk.
+///
+/// # Errors
+/// The disk fails.
+pub fn open_storage(disk: &DiskHandle) -> io::Result<Storage> {
     Ok(Storage { file: open_file(disk)?, values: Box::new(SimFolder(disk.clone())) })
 }
 

@@ -10,7 +10,7 @@ const WORK_US: [(u64, u64); 2] = [(100, 20_000), (20_000, 4_000_000)];
 
 /// The simulated time and chance, for the shipped code.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SimClock;
+pub struct SimClock;
 
 impl Runtime for SimClock {
     async fn within<F>(&self, after: Duration, future: F) -> Option<F::Output>

@@ -35,6 +35,8 @@ mod world;
 
 use jangada_sim::{Failure, Held, Plan, Scenario};
 
+pub use crate::clock::SimClock;
+pub use crate::report::{Judge, run_tasks};
 pub use crate::watch::joining;
 use crate::world::Kind;
 

@@ -26,25 +26,70 @@ const DURATION_TIMES: u64 = 12;
 #[derive(Default)]
 struct Log(Mutex<Vec<(u64, Machine, bool, String)>>);
 
+/// Takes the findings of a run.
+pub struct Judge(Rc<World>);
+
+impl std::fmt::Debug for Judge {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Judge").finish_non_exhaustive()
+    }
+}
+
+impl Judge {
+    /// Counts an event for the table [`HAPPENED`].
+    pub fn count(&self, what: &'static str) {
+        self.0.checks.count(what);
+    }
+
+    /// Ends the run as a failure unless the `invariant` holds.
+    pub fn require(&self, holds: bool, invariant: &'static str, seen: impl Fn() -> String) {
+        self.0.checks.require(holds, invariant, seen);
+    }
+}
+
+/// Runs a world that has no servers of this crate, until the task that `main` returns has ended.
+///
+/// # Errors
+/// An invariant is broken, or a task panics.
+pub fn run_tasks<F: Future<Output = ()> + 'static>(
+    plan: &Plan,
+    main: impl FnOnce(Judge) -> F,
+) -> Result<Held, Box<Failure>> {
+    enter(plan, || simulate(plan, Kind::Declared, |world, _| main(Judge(world))))
+}
+
 pub(crate) fn run(plan: &Plan, kind: Kind) -> Result<Held, Box<Failure>> {
+    let (size, until_us) = (plan.members, DURATION_TIMES * plan.duration_us);
+    let main = |world: Rc<World>, scope: &Scope| {
+        scope.spawn(Rc::clone(&world).supervise(live));
+        async move {
+            match kind {
+                Kind::Declared | Kind::Ensemble => Operator::run(world, size, until_us).await,
+                Kind::Move => moving::operator::run(world, size).await,
+            }
+        }
+    };
+    enter(plan, || simulate(plan, kind, main))
+}
+
+fn enter<T>(plan: &Plan, run: impl FnOnce() -> T) -> T {
     take_last();
     let choices = plan.seed.choices();
     let injector = FaultInjector::new(plan.rates(), plan.suppressed.clone(), &choices);
-    Executor::new(choices, injector).enter(0, || simulate(plan, kind))
+    Executor::new(choices, injector).enter(0, run)
 }
 
-fn simulate(plan: &Plan, kind: Kind) -> Result<Held, Box<Failure>> {
+fn simulate<F: Future<Output = ()> + 'static>(
+    plan: &Plan,
+    kind: Kind,
+    main: impl FnOnce(Rc<World>, &Scope) -> F,
+) -> Result<Held, Box<Failure>> {
     let log = Arc::new(Log::default());
     let guard = (plan.lines_max > 0).then(|| tracing::subscriber::set_default(Arc::clone(&log)));
     let (world, scope, is_done) = (World::new(plan, kind), Scope::on(0), Rc::new(Cell::new(false)));
-    scope.spawn(Rc::clone(&world).supervise(live));
-    let (own, done) = (Rc::clone(&world), Rc::clone(&is_done));
-    let (size, until_us) = (plan.members, DURATION_TIMES * plan.duration_us);
+    let (main, done) = (main(Rc::clone(&world), &scope), Rc::clone(&is_done));
     scope.spawn(async move {
-        match kind {
-            Kind::Declared | Kind::Ensemble => Operator::run(own, size, until_us).await,
-            Kind::Move => moving::operator::run(own, size).await,
-        }
+        main.await;
         done.set(true);
     });
     let is_over = || is_done.get() || world.checks.violation.borrow().is_some();

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use jangada_ops::backup::Moment;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SnapshotFile {
@@ -38,11 +39,14 @@ passes through a file in TMPDIR.")]
         #[command(flatten)]
         key: BackupKey,
     },
-    /// List the backups in a directory or a bucket, oldest first.
+    /// List the backups in a folder, and what can be restored.
     #[command(after_help = "\
 Examples:
   jangada snapshot list /var/backups/jangada
-  jangada snapshot list s3://backups/prod/ -o json")]
+  jangada snapshot list s3://backups/prod/ -o json
+
+Each row is a full backup, with the span up to which its pieces lead. No backup
+is read; 'snapshot status' checks one.")]
     List {
         /// The directory or URL
         folder: String,
@@ -55,6 +59,9 @@ Examples:
     Status {
         /// The file or URL; the newest backup if that ends in /
         file: PathBuf,
+        /// Revision or time
+        #[arg(long, default_value = "newest", value_name = "MOMENT")]
+        to: Moment,
         #[command(flatten)]
         key: BackupKey,
     },
@@ -63,6 +70,7 @@ Examples:
 Examples:
   jangada snapshot restore backup.db --data-dir data
   jangada snapshot restore s3://backups/prod/ --data-dir data
+  jangada snapshot restore s3://backups/prod/ --to 2027-01-31T10:41:00Z
   jangada snapshot restore backup.db --name a --data-dir a.data \\
     --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380
 
@@ -89,6 +97,9 @@ pub(crate) struct BackupKey {
 pub(crate) struct SnapshotRestore {
     /// The file or URL; the newest backup if that ends in /
     pub(crate) file: PathBuf,
+    /// Revision or time
+    #[arg(long, default_value = "newest", value_name = "MOMENT")]
+    pub(crate) to: Moment,
     #[command(flatten)]
     pub(crate) key: BackupKey,
     /// Directory [default: NAME.etcd]

@@ -144,7 +144,10 @@ impl Action {
             // A new lease, and the other steps of a migration, change no key.
             Command::Lease(_) | Command::Standby(_) => return None,
             // Only a member proposes these.
-            Command::BumpRevision(_) | Command::Member(_) | Command::RemoveMemberAttributes(_) => {
+            Command::BumpRevision(_)
+            | Command::Member(_)
+            | Command::RemoveMemberAttributes(_)
+            | Command::Lineage(_) => {
                 return None;
             }
             Command::Put(_)

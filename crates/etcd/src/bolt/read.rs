@@ -39,6 +39,12 @@ impl Source for [u8] {
     }
 }
 
+impl Source for io::Cursor<Vec<u8>> {
+    fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.get_ref().read_at(offset, out)
+    }
+}
+
 impl Source for std::fs::File {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         std::os::unix::fs::FileExt::read_exact_at(self, out, offset)

@@ -27,6 +27,11 @@ pub const SCHEDULED: &[u8] = b"scheduledCompactRev";
 pub const FINISHED: &[u8] = b"finishedCompactRev";
 /// The key in [`META`] for the applied index.
 pub const CONSISTENT_INDEX: &[u8] = b"consistent_index";
+/// The key in [`META`] for what a cluster with scheduled backups remembers of them. etcd ignores
+/// it.
+pub const LINEAGE: &[u8] = b"jangadaLineage";
+/// The key in [`META`] for the key hash of such a cluster's store.
+pub(super) const KEY_HASH: &[u8] = b"jangadaKeyHash";
 const TERM: &[u8] = b"term";
 const CONF_STATE: &[u8] = b"confState";
 /// The key in [`META`] for the version of the schema.
@@ -127,6 +132,12 @@ pub(crate) fn fill<E: From<EngineError>>(
         if finished || last < revision {
             out.put(FINISHED, &revision_bytes(revision))?;
         }
+    }
+    if !state.lineage().is_empty() {
+        out.put(KEY_HASH, &state.key_hash().to_be_bytes())?;
+        out.put(LINEAGE, state.lineage())?;
+    }
+    if let Some((revision, _)) = state.compaction() {
         out.put(SCHEDULED, &revision_bytes(revision))?;
     }
     out.put(STORAGE_VERSION, SCHEMA)?;
@@ -148,7 +159,7 @@ pub(crate) fn hash(exported: &Exported) -> Result<u32, EngineError> {
         }
 
         fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
-            if !self.in_meta || ![CONSISTENT_INDEX, STORAGE_VERSION, TERM].contains(&key) {
+            if !self.in_meta || ![CONSISTENT_INDEX, STORAGE_VERSION, TERM, LINEAGE].contains(&key) {
                 self.hash = crc32c::crc32c_append(self.hash, key);
                 self.hash = crc32c::crc32c_append(self.hash, value);
             }
@@ -185,7 +196,7 @@ fn alarms(alarms: &[Alarm]) -> Vec<Vec<u8>> {
 }
 
 /// The entries of the bucket `lease`. IDs are signed, and sorted by their encoding.
-fn leases(leases: &[Lease]) -> Vec<([u8; 8], Vec<u8>)> {
+pub(super) fn leases(leases: &[Lease]) -> Vec<([u8; 8], Vec<u8>)> {
     let entry = |lease: &Lease| {
         let Lease { uid, ttl, remaining } = *lease;
         // As in etcd, 0 means the full TTL.
@@ -230,7 +241,7 @@ fn conf_state(members: &[Member]) -> Value {
 }
 
 /// A revision as `meta` stores it, which is the form of a row's key.
-fn revision_bytes(revision: i64) -> Vec<u8> {
+pub(super) fn revision_bytes(revision: i64) -> Vec<u8> {
     [revision.to_be_bytes().as_slice(), b"_", &0_u64.to_be_bytes()].concat()
 }
 

@@ -3,12 +3,16 @@
 
 mod auth;
 pub mod buckets;
+mod merge;
+mod piece;
 mod send;
 
 pub(crate) use buckets::hash;
 pub(crate) use send::{Piece, send};
 
 pub use auth::{AuthReader, MalformedEntry};
+pub use merge::fetch;
+pub use piece::{Guard, StoreState};
 
 use jangada_kv::EngineError;
 use jangada_store::Exported;

@@ -616,6 +616,10 @@ function problemsOf(cluster) {
     add("warn", `${newest}${failing}.`,
       "The members' logs say why. Check `--backup-url` and its credentials. They keep trying.");
   }
+  if (backup?.other_lines) {
+    add("warn", "Another cluster has backups in this one's folder, so a restore would wait.",
+      "Give that cluster a folder of its own, and move its backups there.");
+  }
   const led = terms.filter(({ leader, at_ms }) => leader && now_ms < at_ms + 600_000);
   const elected = new Set(led.map(({ term }) => term)).size;
   if (ELECTIONS_MAX < elected) {

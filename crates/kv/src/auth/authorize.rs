@@ -125,7 +125,7 @@ impl AccessControl<'_> {
             Command::Compact { .. } | Command::BumpRevision(_) | Command::Alarm { .. } => {
                 auth_info.map_or(Ok(()), |auth_info| self.permit(auth_info, Access::Root))
             }
-            Command::Member(_) | Command::RemoveMemberAttributes(_) => Ok(()),
+            Command::Member(_) | Command::RemoveMemberAttributes(_) | Command::Lineage(_) => Ok(()),
             Command::Authenticated(..) => {
                 unreachable!("command: a request header holds no request header")
             }

@@ -57,6 +57,8 @@ pub enum Command {
     Member(MemberAttributes),
     /// Removes a former member's attributes.
     RemoveMemberAttributes(u64),
+    /// Replaces what the cluster remembers of its backups. The store only keeps the bytes.
+    Lineage(Bytes),
     /// Changes leases.
     Lease(LeaseCommand),
     /// Changes users, roles or permissions.
@@ -181,6 +183,7 @@ const TAG_MEMBER: u8 = 6;
 const TAG_RANGE: u8 = 7;
 const TAG_REMOVE_MEMBER_ATTRIBUTES: u8 = 8;
 const TAG_BUMP_REVISION: u8 = 9;
+const TAG_LINEAGE: u8 = 10;
 
 impl PutFlags {
     /// [`PutRequest::prev_kv`].
@@ -280,6 +283,10 @@ impl Command {
             Command::Member(member) => {
                 buffer.put_u8(TAG_MEMBER);
                 member_body(buffer, member);
+            }
+            Command::Lineage(lineage) => {
+                buffer.put_u8(TAG_LINEAGE);
+                field(buffer, lineage);
             }
             Command::RemoveMemberAttributes(id) => {
                 buffer.put_u8(TAG_REMOVE_MEMBER_ATTRIBUTES);
@@ -615,6 +622,7 @@ impl<'a, F: Fn(&'a [u8]) -> Bytes> Reader<'a, F> {
                 kind: AlarmKind::of(self.byte()?)?,
             },
             TAG_MEMBER => Command::Member(self.member()?),
+            TAG_LINEAGE => Command::Lineage(self.field()?),
             TAG_REMOVE_MEMBER_ATTRIBUTES => Command::RemoveMemberAttributes(self.unsigned()?),
             tag if LEASE_TAGS.contains(&tag) => Command::Lease(decode_lease(tag, &mut self)?),
             tag if STANDBY_TAGS.contains(&tag) => {

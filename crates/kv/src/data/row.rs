@@ -29,6 +29,27 @@ pub struct Revision {
 }
 
 impl Revision {
+    /// Reads etcd's key of a row: its revision, and whether it is a deletion.
+    #[must_use]
+    pub fn of_row(row_key: &[u8]) -> Option<(Revision, bool)> {
+        RowKey::decode(row_key).ok()
+    }
+
+    /// etcd's key of a put with this revision.
+    #[must_use]
+    pub fn row_key(self) -> Vec<u8> {
+        RowKey::new(self, false).as_bytes().to_vec()
+    }
+
+    /// What an existing key whose newest version this is adds to the store's
+    /// [key hash](crate::Export::key_hash), by an exclusive or.
+    #[must_use]
+    pub fn key_hash(self) -> u64 {
+        let word = self.main.cast_unsigned() ^ u64::from(self.sub.swap_bytes()) << 32;
+        let product = u128::from(word) * 0x9e37_79b9_7f4a_7c15;
+        (product ^ product >> 64) as u64
+    }
+
     /// Sorts after every change of the revision `main`, and before all later ones.
     pub(crate) const fn end_of(main: i64) -> Revision {
         Revision { main, sub: u32::MAX }

@@ -91,6 +91,7 @@ pub fn cost(command: &Command) -> u64 {
         | Command::Alarm { .. }
         | Command::Member(_)
         | Command::RemoveMemberAttributes(_)
+        | Command::Lineage(_)
         | Command::Auth(_) => 0,
         Command::Lease(LeaseCommand::Grant { .. }) => LEASE_BYTES,
         Command::Standby(StandbyCommand::Replay { revisions, .. }) => replay_cost(revisions),

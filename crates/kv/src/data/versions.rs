@@ -32,6 +32,7 @@ impl Command {
             | Command::Alarm { .. }
             | Command::Member(_)
             | Command::RemoveMemberAttributes(_)
+            | Command::Lineage(_)
             | Command::Lease(_)
             | Command::Auth(_)
             | Command::Standby(_)

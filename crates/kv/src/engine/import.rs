@@ -86,6 +86,8 @@ pub struct ImportMetadata {
     pub leases: Vec<(i64, i64, i64)>,
     /// Users, roles, and whether authentication is enabled.
     pub auth: Auth,
+    /// What the new cluster remembers of its backups.
+    pub lineage: Bytes,
     /// Whether the store is a standby. Leases then get their full TTL, since the source may have
     /// renewed them.
     pub standby: bool,
@@ -216,6 +218,7 @@ impl Import {
             stats: self.stats,
             leases: leases.into_values().collect(),
             auth: rest.auth,
+            lineage: rest.lineage,
             alarms: Vec::from_iter(rest.standby.then_some(Alarm::standby(1))),
             ..Meta::default()
         };

@@ -62,6 +62,10 @@ pub(crate) struct Meta {
     pub(crate) record: Bytes,
     /// The store's revision as of that index.
     pub(crate) revision: i64,
+    /// Its key hash as of that index.
+    pub(crate) key_hash: u64,
+    /// What the cluster remembers of its backups.
+    pub(crate) lineage: Bytes,
     /// The last requested compaction.
     pub(crate) compact_scheduled: Option<i64>,
     /// The last compaction whose rows are all removed.

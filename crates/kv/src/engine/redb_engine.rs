@@ -38,7 +38,7 @@ use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, checksum, decode_message
 use crate::index::key_index::Content;
 
 /// The version of the tables and their contents.
-pub(crate) const FORMAT_VERSION: u64 = 3;
+pub(crate) const FORMAT_VERSION: u64 = 4;
 
 /// The size of redb's page cache. It is small, because rows are only appended, so that few pages
 /// are hot. Half of it must hold a commit's pages, or redb writes them twice.
@@ -68,6 +68,8 @@ const META_COMMITS: &str = "commits";
 const META_APPLIED: &str = "applied_index";
 const META_RECORD: &str = "record";
 const META_REVISION: &str = "revision";
+const META_KEY_HASH: &str = "key_hash";
+const META_LINEAGE: &str = "lineage";
 const META_SCHEDULED: &str = "scheduled_compact_revision";
 const META_FINISHED: &str = "finished_compact_revision";
 const META_ROWS: &str = "rows";
@@ -525,6 +527,7 @@ impl Snapshot for RedbSnapshot {
             let record = table.get(META_RECORD).map_err(storage_error)?;
             let record =
                 record.ok_or_else(|| EngineError::Meta("no record is noted".to_owned()))?;
+            let lineage = table.get(META_LINEAGE).map_err(storage_error)?;
             let commits = required(META_COMMITS)?;
             let stored = table.get(META_CHECKPOINT).map_err(storage_error)?;
             let (checkpoint, row_bytes) = stored
@@ -537,6 +540,8 @@ impl Snapshot for RedbSnapshot {
                 applied,
                 record: Bytes::copy_from_slice(record.value()),
                 revision: required(META_REVISION)? as i64,
+                key_hash: number(&table, META_KEY_HASH)?.unwrap_or(0),
+                lineage: lineage.map_or(Bytes::new(), |it| Bytes::copy_from_slice(it.value())),
                 compact_scheduled: number(&table, META_SCHEDULED)?.map(|number| number as i64),
                 compact_finished: number(&table, META_FINISHED)?.map(|number| number as i64),
                 stats: TableStats { rows: required(META_ROWS)?, sum: required(META_ROWS_SUM)? },
@@ -785,6 +790,8 @@ impl Transaction for RedbTransaction {
             insert(&mut table, META_APPLIED, &meta.applied.to_le_bytes())?;
             insert(&mut table, META_RECORD, &meta.record)?;
             insert(&mut table, META_REVISION, &meta.revision.to_le_bytes())?;
+            insert(&mut table, META_KEY_HASH, &meta.key_hash.to_le_bytes())?;
+            insert(&mut table, META_LINEAGE, &meta.lineage)?;
             insert(&mut table, META_ROWS, &meta.stats.rows.to_le_bytes())?;
             insert(&mut table, META_ROWS_SUM, &meta.stats.sum.to_le_bytes())?;
             let checkpoint =

@@ -96,6 +96,8 @@ impl ReadHandle {
                 let compacted = Some(store.compact_revision()).filter(|revision| *revision > 0);
                 let meta = Meta {
                     revision: store.revision(),
+                    key_hash: store.key_hash,
+                    lineage: store.lineage.clone(),
                     compact_scheduled: compacted,
                     members: guard.members(),
                     alarms: guard.alarms(),
@@ -119,6 +121,7 @@ impl ReadHandle {
 fn advance(meta: &mut Meta, batches: &[Arc<Batch>]) {
     let Some(last) = batches.last() else { return };
     (meta.applied, meta.record, meta.revision) = (last.applied, last.record.clone(), last.revision);
+    meta.key_hash = last.key_hash;
     let mut members: BTreeMap<u64, MemberAttributes> = BTreeMap::new();
     let mut leases: BTreeMap<i64, Lease> = BTreeMap::new();
     let mut alarms: BTreeSet<Alarm> = BTreeSet::new();
@@ -135,11 +138,18 @@ fn advance(meta: &mut Meta, batches: &[Arc<Batch>]) {
             MetadataChange::Lease(lease) => _ = leases.insert(lease.uid.id, *lease),
             MetadataChange::LeaseGone(id) => _ = leases.remove(id),
             MetadataChange::Auth(row) => meta.auth.apply_row(row),
+            MetadataChange::Lineage(lineage) => meta.lineage = lineage.clone(),
         }
     }
     meta.members.extend(members.into_values());
     meta.leases.extend(leases.into_values());
     meta.alarms.extend(alarms);
+}
+
+impl From<EngineError> for std::io::Error {
+    fn from(error: EngineError) -> std::io::Error {
+        std::io::Error::other(error)
+    }
 }
 
 type Visit<'a, E> = dyn FnMut(&[u8], &[u8]) -> Result<(), E> + 'a;
@@ -167,6 +177,19 @@ impl Export {
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.meta.revision
+    }
+
+    /// A hash of which versions of keys exist. Each put and deletion updates it, with
+    /// [`Revision::key_hash`]. It begins at 0 after an import, so only differences have a meaning.
+    #[must_use]
+    pub fn key_hash(&self) -> u64 {
+        self.meta.key_hash
+    }
+
+    /// What the cluster remembers of its backups.
+    #[must_use]
+    pub fn lineage(&self) -> &[u8] {
+        &self.meta.lineage
     }
 
     /// The last requested compaction, and whether all its rows are removed.
@@ -205,7 +228,19 @@ impl Export {
     /// # Errors
     /// The engine or `visit` fails.
     pub fn rows<E: From<EngineError>>(&self, visit: &mut Visit<'_, E>) -> Result<(), E> {
-        self.visit_rows(Values::Read, visit)
+        self.visit_rows(Values::Read, None, visit)
+    }
+
+    /// Like [`Export::rows`], but only those above `revision`.
+    ///
+    /// # Errors
+    /// The engine or `visit` fails.
+    pub fn rows_after<E: From<EngineError>>(
+        &self,
+        revision: i64,
+        visit: &mut Visit<'_, E>,
+    ) -> Result<(), E> {
+        self.visit_rows(Values::Read, Some(RowKey::new(Revision::end_of(revision), false)), visit)
     }
 
     /// Like [`Export::rows`], but only the messages' lengths are right. It reads no large value.
@@ -213,26 +248,29 @@ impl Export {
     /// # Errors
     /// The engine or `visit` fails.
     pub fn row_lengths<E: From<EngineError>>(&self, visit: &mut Visit<'_, E>) -> Result<(), E> {
-        self.visit_rows(Values::Skip, visit)
+        self.visit_rows(Values::Skip, None, visit)
     }
 
     /// Visits the engine's rows, then those of the batches that it had not committed.
     fn visit_rows<E: From<EngineError>>(
         &self,
         values: Values,
+        after: Option<RowKey>,
         visit: &mut Visit<'_, E>,
     ) -> Result<(), E> {
+        let is_wanted = |row_key: &RowKey| after.is_none_or(|it| it.order() < row_key.order());
         let (snapshot, batches) = match &self.rows {
             Rows::Engine { snapshot, batches, .. } => (snapshot, batches),
             Rows::Memory(rows) => {
-                return rows.iter().try_for_each(|(key, message)| visit(key.as_bytes(), message));
+                let mut rows = rows.iter().filter(|(key, _)| is_wanted(key));
+                return rows.try_for_each(|(key, message)| visit(key.as_bytes(), message));
             }
         };
         if self.meta.applied == 0 {
             return Ok(());
         }
         let (mut refused, mut buffer) = (None, Vec::new());
-        let read = snapshot.stored_after(Table::Rows, None, &mut |row_key, stored| {
+        let read = snapshot.stored_after(Table::Rows, after.as_ref(), &mut |row_key, stored| {
             let (revision, _) = RowKey::decode(row_key)
                 .map_err(|error| EngineError::corrupted(Revision::default(), error))?;
             let message = match Stored::decode(row_key, stored)? {
@@ -261,8 +299,8 @@ impl Export {
         };
         read.inspect_err(report)?;
         refused.map_or(Ok(()), Err)?;
-        let mut rows = batches.iter().flat_map(|batch| (0..batch.len()).map(|at| batch.row(at)));
-        rows.try_for_each(|(row_key, row)| {
+        let rows = batches.iter().flat_map(|batch| (0..batch.len()).map(|at| batch.row(at)));
+        rows.filter(|(row_key, _)| is_wanted(row_key)).try_for_each(|(row_key, row)| {
             let sealed = row.read(Some(snapshot.as_ref())).inspect_err(report)?;
             visit(row_key.as_bytes(), &sealed[..sealed.len() - ROW_CRC_BYTES])
         })

@@ -361,6 +361,12 @@ impl ReadGuard<'_> {
         self.store.is_raised(kind)
     }
 
+    /// What the cluster remembers of its backups.
+    #[must_use]
+    pub fn lineage(&self) -> bytes::Bytes {
+        self.store.lineage.clone()
+    }
+
     /// The members' attributes, ordered by ID.
     #[must_use]
     pub fn members(&self) -> Vec<MemberAttributes> {

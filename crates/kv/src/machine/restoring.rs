@@ -57,6 +57,8 @@ impl WriteHandle {
             applied: self.applied,
             record: record.clone(),
             revision: store.revision(),
+            key_hash: store.key_hash,
+            lineage: store.lineage.clone(),
             compact_scheduled: compacted,
             compact_finished: compacted
                 .filter(|_| matches!(compaction, CompactionProgress::Nothing)),

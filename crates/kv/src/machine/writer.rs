@@ -478,6 +478,7 @@ impl EngineWriter {
                 MetadataChange::MemberRemoved(id) => self.open()?.live()?.remove_member(*id)?,
                 MetadataChange::Raised(alarm) => self.open()?.live()?.set_alarm(*alarm, true)?,
                 MetadataChange::Cleared(alarm) => self.open()?.live()?.set_alarm(*alarm, false)?,
+                MetadataChange::Lineage(lineage) => self.next.lineage = lineage.clone(),
                 // Together, below.
                 MetadataChange::Lease(_) | MetadataChange::LeaseGone(_) => {}
                 MetadataChange::Auth(row) => self.open()?.live()?.set_auth(row)?,
@@ -497,6 +498,7 @@ impl EngineWriter {
         self.next.applied = batch.applied;
         self.next.record = batch.record.clone();
         self.next.revision = batch.revision;
+        self.next.key_hash = batch.key_hash;
         Ok(())
     }
 

@@ -18,7 +18,7 @@ use crate::engine::Meta;
 use crate::engine::table_stats::TableStats;
 
 /// The version of the chunks, and of the rows in them.
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 
 const KIND_ROWS: u8 = 1;
 const KIND_END: u8 = 2;
@@ -171,6 +171,9 @@ pub(crate) fn end(meta: &Meta, after: Option<RowKey>) -> Bytes {
     buffer.put_i64_le(meta.revision);
     buffer.put_u32_le(meta.record.len() as u32);
     buffer.put_slice(&meta.record);
+    buffer.put_u64_le(meta.key_hash);
+    buffer.put_u32_le(meta.lineage.len() as u32);
+    buffer.put_slice(&meta.lineage);
     buffer.put_u32_le(meta.members.len() as u32);
     for member in &meta.members {
         let mut row = BytesMut::new();
@@ -298,6 +301,8 @@ fn decode_end(mut rest: &[u8], state: State) -> Result<Content, ChunkError> {
         applied: state.applied,
         record,
         revision,
+        key_hash: take(&mut rest, 8)?.get_u64_le(),
+        lineage: Bytes::copy_from_slice(field(&mut rest)?),
         compact_scheduled: state.scheduled,
         compact_finished: state.finished,
         stats: state.stats,

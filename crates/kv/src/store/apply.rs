@@ -144,6 +144,11 @@ impl Store {
                 Ok(self.apply_alarm(changes, action, Alarm { kind, member }))
             }
             Command::Member(member) => Ok(self.apply_member(changes, member)),
+            Command::Lineage(lineage) => {
+                changes.digest.mix(crc32c::crc32c(&lineage).into());
+                self.set_lineage(lineage);
+                Ok(CommandResponse::Member)
+            }
             Command::RemoveMemberAttributes(id) => {
                 changes.digest.mix(u64::from(self.remove_member(id)));
                 Ok(CommandResponse::Member)

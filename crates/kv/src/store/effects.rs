@@ -50,6 +50,7 @@ pub(crate) enum MetadataChange {
     Lease(Lease),
     LeaseGone(i64),
     Auth(AuthRow),
+    Lineage(Bytes),
 }
 
 /// The effects of consecutive log entries.
@@ -61,6 +62,8 @@ pub(crate) struct Batch {
     pub(crate) record: Bytes,
     /// The store's revision as of that index.
     pub(crate) revision: i64,
+    /// Its key hash as of that index.
+    pub(crate) key_hash: u64,
     /// The store's revision before the batch.
     pub(crate) since: i64,
     /// The small rows, sealed, one after the other.
@@ -321,6 +324,7 @@ impl Batch {
         self.metadata_changes.append(&mut next.metadata_changes);
         self.applied = next.applied;
         self.revision = next.revision;
+        self.key_hash = next.key_hash;
         self.record = std::mem::take(&mut next.record);
     }
 

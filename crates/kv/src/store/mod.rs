@@ -85,6 +85,10 @@ pub(crate) struct Store {
     members: BTreeMap<u64, MemberAttributes>,
     leases: Leases,
     auth: Auth,
+    /// What the cluster remembers of its backups.
+    pub(crate) lineage: Bytes,
+    /// See [`Export::key_hash`](crate::Export::key_hash).
+    pub(crate) key_hash: u64,
     /// Where superseded versions and out-of-line values are.
     history: History,
     /// The changes since the last batch was closed.
@@ -163,6 +167,8 @@ impl Store {
             members: BTreeMap::new(),
             leases: Leases::default(),
             auth: Auth::default(),
+            lineage: Bytes::new(),
+            key_hash: 0,
             history,
             open: Batch::default(),
             last_closed: FIRST_REVISION,
@@ -367,6 +373,7 @@ impl Store {
         let value = kept.as_deref().or(value).unwrap_or_default();
         let out_of_line_bytes_min = self.out_of_line_bytes_min;
         self.has_out_of_line |= value.len() >= out_of_line_bytes_min;
+        self.key_hash ^= version_id.revision.key_hash();
         let Store { keys, cache, uncached_bytes, open, history, bytes, leases, interest, .. } =
             self;
         let mut add_row = |row: &RowView<'_>| {
@@ -408,6 +415,9 @@ impl Store {
             }
             (was, before)
         });
+        if !was.tombstone {
+            self.key_hash ^= was.revision.key_hash();
+        }
         // Watchers read a value that was not in memory themselves, on another thread.
         let Some(before) = before else { return };
         history.keep(was.revision, &before);
@@ -419,7 +429,7 @@ impl Store {
     /// Deletes the keys of an interval, and returns their number. It reads no value.
     pub(crate) fn delete(&mut self, changes: &mut Changes, interval: Interval<'_>) -> i64 {
         let Some(bounds) = interval.bounds() else { return 0 };
-        let mut deleted = 0;
+        let (mut deleted, mut key_hash) = (0, self.key_hash);
         let Store { keys, cache, uncached_bytes, open, history, bytes, leases, interest, .. } =
             self;
         keys.for_each(bounds, |record| {
@@ -441,6 +451,7 @@ impl Store {
                 leases.detach(record.key(), lease);
             }
             deleted += 1;
+            key_hash ^= was.revision.key_hash();
             let Some(before) = before else { return };
             history.keep(was.revision, &before);
             // A version from the same revision is not a previous value.
@@ -448,6 +459,7 @@ impl Store {
                 open.keep_replaced(was.revision.main, before);
             }
         });
+        self.key_hash = key_hash;
         deleted
     }
 
@@ -509,6 +521,7 @@ impl Store {
         self.prefetched.clear();
         self.open.applied = applied;
         self.open.record = record;
+        self.open.key_hash = self.key_hash;
         self.open.revision = self.revision;
         self.open.since = std::mem::replace(&mut self.last_closed, self.revision);
         // A batch that the writer or a reader holds must not change any more.
@@ -589,6 +602,11 @@ impl Store {
         known
     }
 
+    pub(crate) fn set_lineage(&mut self, lineage: Bytes) {
+        self.open.metadata_changes.push(MetadataChange::Lineage(lineage.clone()));
+        self.lineage = lineage;
+    }
+
     pub(crate) fn change_auth(&mut self, row: AuthRow) {
         self.auth.apply_row(&row);
         self.open.metadata_changes.push(MetadataChange::Auth(row));
@@ -667,6 +685,7 @@ impl Store {
             }
         }
         self.auth = meta.auth.clone();
+        (self.lineage, self.key_hash) = (meta.lineage.clone(), meta.key_hash);
         Ok(())
     }
 }

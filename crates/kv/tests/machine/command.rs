@@ -135,6 +135,7 @@ fn command() -> impl Strategy<Value = Command> {
         (any::<u64>(), ".{0,20}", vec(".{0,30}", 0..4)).prop_map(|(id, name, client_urls)| {
             Command::Member(MemberAttributes { id, name, client_urls })
         }),
+        any::<Vec<u8>>().prop_map(|lineage| Command::Lineage(lineage.into())),
         any::<u64>().prop_map(Command::RemoveMemberAttributes),
         any::<u64>().prop_map(Command::BumpRevision),
         lease().prop_map(Command::Lease),

@@ -3,9 +3,6 @@
 
 pub use implementation::Key;
 
-/// Produces a backup's content.
-pub(super) type Produce<'a> = Box<dyn FnOnce(&mut dyn std::io::Write) -> std::io::Result<()> + 'a>;
-
 /// The first bytes of an encrypted backup.
 pub(super) const MAGIC: &[u8] = b"age-encryption.org/";
 
@@ -16,8 +13,7 @@ mod implementation {
 
     use age::{DecryptError, Decryptor, Encryptor, IdentityFile, NoCallbacks};
 
-    use super::Produce;
-    use crate::backup::BackupError;
+    use crate::backup::{BackupError, Produce};
 
     /// The text of a file of `age-keygen`. Its first key encrypts, and all decrypt, so that older
     /// backups stay readable after a new key is put in front.
@@ -47,6 +43,13 @@ mod implementation {
                 Ok(Ok(identities)) if !identities.is_empty() => Ok(key),
                 _ => Err(invalid("does not consist of lines AGE-SECRET-KEY-...")),
             }
+        }
+
+        /// The lines with the secret keys. Encryption takes only the public key, so it proves
+        /// nothing.
+        pub(in crate::backup) fn secrets(&self) -> Vec<&str> {
+            let lines = self.0.lines().map(str::trim);
+            lines.filter(|line| !line.is_empty() && !line.starts_with('#')).collect()
         }
 
         fn identities(&self) -> io::Result<IdentityFile<NoCallbacks>> {
@@ -85,8 +88,7 @@ mod implementation {
     use std::io::{self, Read, Write};
     use std::path::Path;
 
-    use super::Produce;
-    use crate::backup::BackupError;
+    use crate::backup::{BackupError, Produce};
 
     /// A key for backups. A build without the feature `age` cannot read one.
     #[derive(Clone, Debug)]
@@ -108,6 +110,10 @@ mod implementation {
             _: &mut dyn Write,
             _: Produce<'_>,
         ) -> io::Result<()> {
+            match *self {}
+        }
+
+        pub(in crate::backup) fn secrets(&self) -> Vec<&str> {
             match *self {}
         }
 

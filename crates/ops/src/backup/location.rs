@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use object_store::ObjectStore;
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use url::Url;
 
 use super::BackupError;
+use super::bucket::{Bucket, Directory, Objects, explained};
 
 /// A folder of backups, or one object in such a folder.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -93,15 +93,45 @@ impl Location {
         (self.folder.scheme() == "file").then(|| self.folder.to_file_path().ok())?
     }
 
-    /// The store, and the folder in it. Nothing is sent yet.
-    pub(super) fn open(&self) -> Result<(Arc<dyn ObjectStore>, Path), BackupError> {
+    /// The folder's objects. Nothing is sent yet.
+    pub(super) fn open(&self) -> std::io::Result<Arc<dyn Bucket>> {
         let folder = Path::from_url_path(self.folder.path()).expect("`parse` has checked it");
-        match self.folder.scheme() {
-            #[cfg(feature = "cloud")]
-            "s3" | "gs" | "az" => Ok((bucket(&self.folder)?, folder)),
-            _ => Ok((Arc::new(LocalFileSystem::new().with_fsync(true)), folder)),
+        Ok(match self.directory() {
+            Some(directory) => Arc::new(Directory(directory)),
+            None => Arc::new(Objects::new(bucket(&self.folder).map_err(explained)?, folder)?),
+        })
+    }
+}
+
+#[cfg(not(feature = "cloud"))]
+fn bucket(_: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
+    unreachable!("`parse` accepts only directories")
+}
+
+/// The options of the HTTP client, with those in the variables that begin with `prefix`.
+#[cfg(feature = "cloud")]
+fn client_options(prefix: &str) -> Result<object_store::ClientOptions, object_store::Error> {
+    /// Names further authorities, as for the tools of AWS.
+    const BUNDLE: &str = "AWS_CA_BUNDLE";
+    // A download is one request however large it is, so only silence ends it.
+    let options = object_store::ClientOptions::new().with_timeout_disabled();
+    let mut options = options.with_read_timeout(std::time::Duration::from_secs(30));
+    for (name, value) in std::env::vars_os() {
+        let name = name.to_str().and_then(|name| name.strip_prefix(prefix));
+        if let Some(key) = name.and_then(|name| name.to_lowercase().parse().ok()) {
+            options = options.with_config(key, value.to_string_lossy());
         }
     }
+    let Some(path) = std::env::var_os(BUNDLE).filter(|path| !path.is_empty()) else {
+        return Ok(options);
+    };
+    let unreadable = |error: std::io::Error| object_store::Error::Generic {
+        store: BUNDLE,
+        source: error.into(),
+    };
+    let pem = std::fs::read(path).map_err(unreadable)?;
+    let authorities = object_store::Certificate::from_pem_bundle(&pem)?.into_iter();
+    Ok(authorities.fold(options, object_store::ClientOptions::with_root_certificate))
 }
 
 /// A client for the bucket of `url`, with the credentials and options in the environment.
@@ -122,12 +152,17 @@ fn bucket(url: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
     };
     let url = url.as_str();
     Ok(match &url[..2] {
-        "s3" => Arc::new(AmazonS3Builder::from_env().with_url(url).with_retry(retry).build()?),
+        "s3" => {
+            let builder = AmazonS3Builder::from_env().with_url(url).with_retry(retry);
+            Arc::new(builder.with_client_options(client_options("AWS_")?).build()?)
+        }
         "az" => {
-            Arc::new(MicrosoftAzureBuilder::from_env().with_url(url).with_retry(retry).build()?)
+            let builder = MicrosoftAzureBuilder::from_env().with_url(url).with_retry(retry);
+            Arc::new(builder.with_client_options(client_options("AZURE_")?).build()?)
         }
         _ => {
-            Arc::new(GoogleCloudStorageBuilder::from_env().with_url(url).with_retry(retry).build()?)
+            let builder = GoogleCloudStorageBuilder::from_env().with_url(url).with_retry(retry);
+            Arc::new(builder.with_client_options(client_options("GOOGLE_")?).build()?)
         }
     })
 }

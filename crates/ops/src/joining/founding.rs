@@ -148,8 +148,8 @@ pub enum Obstacle {
     OldData(String),
     /// The cluster would be empty, which its operator has ruled out.
     #[error(
-        "too few of the servers that answer have data, and {name} must never begin an empty cluster; \
-         bring the data back, or restore a backup with --restore-from; for a first start, \
+        "too few of the servers that answer have data, and {name} must never begin an empty \
+         cluster; bring the data back, or restore a backup with --restore-from; for a first start, \
          {first_start}"
     )]
     NeverEmpty {

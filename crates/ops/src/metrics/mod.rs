@@ -13,7 +13,7 @@ use crate::journal::Journal;
 use crate::overview::Overview;
 use crate::prometheus::{Counter, Expose, Exposition, Histogram, Kind};
 use crate::slow::{SlowRequests, SlowSyncs};
-pub(crate) use backups::{BackupStatus, NewestBackup};
+pub use backups::{BackupFigures, BackupStatus};
 use certificates::Certificates;
 pub(crate) use process::resident_bytes;
 pub use process::variables;

@@ -49,13 +49,15 @@ pub struct Report {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct BackupReport {
-    /// The age of the newest backup; before the first, the time since the member started.
+    /// The age of the newest backup; before the first, for how long that has been due.
     pub(crate) age_ms: u64,
     /// The size of the newest backup; `None` before the first.
     pub(crate) bytes: Option<u64>,
     pub(crate) interval_ms: u64,
     /// Whether the member's last attempt has failed.
     pub(crate) is_failing: bool,
+    /// The living lines of other clusters in the folder.
+    pub(crate) other_lines: usize,
 }
 
 /// The work of a member or a cluster in the last ten seconds, and its present size. A duration is

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use jangada_ops::backup::{BackupSettings, Location, Retention};
+use jangada_ops::backup::{BackupSettings, Location, Moment, Retention};
 
 use super::Scheme;
 use super::error::ConfigError;
@@ -23,6 +23,8 @@ pub struct Joining {
     pub secret_file: Option<PathBuf>,
     /// The backup, or the folder of backups, from which a new cluster starts.
     pub restore_from: Option<Location>,
+    /// The state in that folder.
+    pub restore_to: Moment,
     /// Whether that cluster is a standby for `jangada migrate`.
     pub is_standby: bool,
     /// Whether a new cluster may only start from a backup.
@@ -62,6 +64,7 @@ impl Joining {
                 "initial-cluster-file",
                 "cluster-secret-file",
                 "restore-from",
+                "restore-to",
                 "restore-standby",
                 "never-start-empty",
             ];
@@ -76,10 +79,12 @@ impl Joining {
             folder if folder == own_backups => folder,
             _ => location(settings, "restore-from", Location::parse)?,
         };
+        let restore_to = settings.text("restore-to").parse::<Moment>();
         let joining = Joining {
             members_file: settings.path("initial-cluster-file"),
             secret_file: settings.path("cluster-secret-file"),
             restore_from,
+            restore_to: restore_to.map_err(|error| ConfigError::unusable("restore-to", &error))?,
             is_standby: settings.flag("restore-standby"),
             never_starts_empty: settings.flag("never-start-empty"),
         };
@@ -87,6 +92,7 @@ impl Joining {
             refuse(settings, &["initial-cluster"], "--initial-cluster-file names the members too")?;
         }
         if joining.restore_from.is_none() {
+            refuse(settings, &["restore-to"], "name the folder of the backups in --restore-from")?;
             refuse(settings, &["restore-standby"], "name the source's snapshot in --restore-from")?;
         }
         let listens = settings.urls("listen-peer-urls");
@@ -105,20 +111,29 @@ impl Joining {
 
 /// The schedule of backups; `None` if there is to be none.
 pub(super) fn backup(settings: &Settings) -> Result<Option<BackupSettings>, ConfigError> {
+    const PIECE_INTERVAL: &str = "backup-continuous-interval";
     let Some(location) = location(settings, "backup-url", Location::of_folder)? else {
         // An operator who has set these counts on backups.
         let reason = "there are no backups without --backup-url";
         refuse(settings, &["backup-interval", "backup-keep", "backup-keep-daily"], reason)?;
+        refuse(settings, &["backup-continuous", PIECE_INTERVAL], reason)?;
         if settings.text("restore-from").is_empty() {
             refuse(settings, &["backup-key-file"], reason)?;
         }
         return Ok(None);
     };
+    for name in ["backup-interval", PIECE_INTERVAL] {
+        if settings.duration(name) < BACKUP_INTERVAL_MIN {
+            refuse(settings, &[name], "it must be at least 1s")?;
+        }
+    }
     let interval = settings.duration("backup-interval");
-    if interval < BACKUP_INTERVAL_MIN {
-        refuse(settings, &["backup-interval"], "it must be at least 1s")?;
+    let piece_interval =
+        settings.flag("backup-continuous").then(|| settings.duration(PIECE_INTERVAL));
+    if piece_interval.is_none() {
+        refuse(settings, &[PIECE_INTERVAL], "it needs --backup-continuous")?;
     }
     let count = |name| usize::try_from(settings.integer(name)).expect("the table bounds it");
     let retention = Retention { last: count("backup-keep"), daily: count("backup-keep-daily") };
-    Ok(Some(BackupSettings { location, interval, retention }))
+    Ok(Some(BackupSettings { location, interval, piece_interval, retention }))
 }

@@ -605,7 +605,19 @@ const BACKUPS: &[Setting] = &[
         "",
         "directory or s3://, gs:// or az:// URL for scheduled backups (\"\": none)",
     ),
-    Setting::supported("backup-interval", Duration, "1h", "time between two backups"),
+    Setting::supported("backup-interval", Duration, "1h", "time between two full backups"),
+    Setting::supported(
+        "backup-continuous",
+        Bool,
+        "false",
+        "upload the changes between full backups too",
+    ),
+    Setting::supported(
+        "backup-continuous-interval",
+        Duration,
+        "5s",
+        "time between two such uploads",
+    ),
     Setting::supported(
         "backup-keep",
         Integer { min: 1, max: 100_000 },
@@ -622,13 +634,19 @@ const BACKUPS: &[Setting] = &[
         "backup-key-file",
         Path,
         "",
-        "file of age-keygen, which encrypts and decrypts backups (\"\": no encryption)",
+        "file of age-keygen, which encrypts and authenticates backups (\"\": none)",
     ),
     Setting::supported(
         "restore-from",
         Text,
         "",
         "with auto: backup, or folder of backups, that a new cluster starts from",
+    ),
+    Setting::supported(
+        "restore-to",
+        Text,
+        "newest",
+        "state to start from: a revision, or a time such as 2027-01-31T10:41:00Z",
     ),
     Setting::supported(
         "restore-standby",

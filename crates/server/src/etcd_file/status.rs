@@ -4,8 +4,11 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use jangada_etcd::bolt::{Item, WalkError};
-use jangada_etcd::etcd_file::buckets::{KEY, META, STORAGE_VERSION, revision_of};
+use jangada_etcd::etcd_file::buckets::{
+    CONSISTENT_INDEX, KEY, LINEAGE, META, SCHEDULED, STORAGE_VERSION, revision_of,
+};
 use jangada_etcd::proto::mvccpb::KeyValue;
+use jangada_ops::backup::Lineage;
 use prost::Message;
 
 use super::file::{Check, SnapshotFile, SnapshotFileError};
@@ -23,6 +26,12 @@ pub struct SnapshotStatus {
     pub total_bytes: u64,
     /// The version of the file's schema; empty before etcd 3.6.
     pub storage_version: String,
+    /// The compacted revision, which is the store's if it is above that of the last row; or 0.
+    pub compacted: i64,
+    /// The log index of the state.
+    pub index: u64,
+    /// What its cluster remembered of its backups.
+    pub lineage: Lineage,
 }
 
 /// Reads a snapshot file, and verifies its checksum if it has one.
@@ -90,8 +99,17 @@ fn walk(file: &SnapshotFile) -> Result<SnapshotStatus, SnapshotFileError> {
                 status.hash = crc32c::crc32c_append(status.hash, key);
                 status.hash = crc32c::crc32c_append(status.hash, value);
                 status.total_keys += 1;
-                if in_meta && key == STORAGE_VERSION {
-                    status.storage_version = String::from_utf8_lossy(value).into_owned();
+                match key {
+                    _ if !in_meta => {}
+                    STORAGE_VERSION => {
+                        status.storage_version = String::from_utf8_lossy(value).into()
+                    }
+                    SCHEDULED => status.compacted = revision_of(value).unwrap_or(0),
+                    CONSISTENT_INDEX => {
+                        status.index = value.try_into().map_or(0, u64::from_be_bytes)
+                    }
+                    LINEAGE => status.lineage = Lineage::decode(value),
+                    _ => {}
                 }
                 if in_keys {
                     let revision = revision_of(key).ok_or_else(|| SnapshotFileError::Entry {

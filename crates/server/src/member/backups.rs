@@ -1,8 +1,13 @@
-//! Scheduled backups of the store, as snapshot files of etcd.
+//! Scheduled backups of the store: snapshot files of etcd, and the changes between them.
 
 use std::io;
+use std::path::PathBuf;
 
-use jangada_ops::backup::{BackupSettings, Content, Key, Location, Repository, run_schedule};
+use bytes::{Bytes, BytesMut};
+use jangada::entry::EntryBuilder;
+use jangada_etcd::etcd_file::StoreState;
+use jangada_kv::{COMMAND_VERSION, Command};
+use jangada_ops::backup::{Key, Location, Repository, Subject};
 use jangada_store::{KvMember, Store};
 
 use crate::config::{Config, ConfigError};
@@ -18,19 +23,37 @@ pub(super) fn open(
     Repository::open(location, key).map_err(|error| ConfigError::unusable(name, &error))
 }
 
-/// Runs the schedule until it is dropped.
-pub(super) async fn run(
-    api: KvMember,
-    settings: BackupSettings,
-    repository: Repository,
-    incarnation: u64,
-) {
-    let export = async || {
-        let exported = api.export().await.map_err(io::Error::other)?;
-        Ok(Content {
-            revision: exported.state.revision().unsigned_abs(),
-            write: Box::new(move |out| jangada_etcd::etcd_file::write(&exported, out)),
-        })
-    };
-    run_schedule(api.clone(), settings, repository, incarnation, export).await;
+/// A member's store, and the directory of its files.
+pub(super) struct StoreSubject(pub(super) KvMember, pub(super) PathBuf);
+
+impl Subject for StoreSubject {
+    type State = StoreState;
+
+    fn index(&self) -> u64 {
+        self.0.handle().with_status(|status| status.applied_state.applied.index.0)
+    }
+
+    fn lineage(&self) -> Bytes {
+        self.0.store().read().lineage()
+    }
+
+    fn lineage_command(&self, lineage: String) -> (BytesMut, u16) {
+        let mut buffer = EntryBuilder::buffer(lineage.len());
+        Command::Lineage(lineage.into()).encode_into(&mut buffer);
+        (buffer, COMMAND_VERSION)
+    }
+
+    async fn export(&self) -> io::Result<StoreState> {
+        let (directory, first) = (self.1.clone(), std::sync::OnceLock::new());
+        let guard = move || {
+            let free = rustix::fs::statvfs(&directory).map_or(0, |disk| disk.f_bavail);
+            (free >= first.get_or_init(|| free) / 2).then_some(()).ok_or_else(|| {
+                io::Error::other(
+                    "half of the disk's free space has gone during this upload, so it was given \
+                     up; make the disk larger, or the way to the backups faster",
+                )
+            })
+        };
+        Ok(StoreState::new(self.0.export().await.map_err(io::Error::other)?, Box::new(guard)))
+    }
 }

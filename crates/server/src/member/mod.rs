@@ -280,7 +280,6 @@ fn run_member(
     }
     forced.record(&config, &opened.record())?;
     layout::guard_log(&config);
-    let incarnation = jangada::wal::owner(&directories.log)?.map(|owner| owner.incarnation);
     tracing::info!(found = opened.recovered(), "opened the log");
     rollback::warn_if_behind(&clean_shutdown, opened.handle().status().last);
     let applied = opened.handle().status().applied_state.applied;
@@ -304,7 +303,7 @@ fn run_member(
         clients,
         clean_shutdown,
         joiner: joiner.cloned(),
-        backups: backups.zip(incarnation),
+        backups,
         root_password,
     };
     let runtime = Builder::new_current_thread().enable_all().build()?;

@@ -18,18 +18,12 @@ use jangada::driver::AppliedState;
 use jangada::raft::{Configuration, HardState, Index, LogId, Term};
 use jangada::raw::Membership;
 use jangada::wal::{Identity, LogReset, Options, Wal};
-use jangada_etcd::bolt::{Item, WalkError};
-use jangada_etcd::etcd_file::AuthReader;
-use jangada_etcd::etcd_file::buckets::{
-    AUTH, CONSISTENT_INDEX, FINISHED, KEY, LEASE, LeaseRow, META, ROLES, SCHEDULED, USERS,
-    revision_of,
-};
 use jangada_kv::{Import, ImportMetadata, Imported, REVISION_MAX};
-use prost::Message;
 
 use super::{CleanShutdown, Start};
 use crate::config::{ClusterId, Config, Directories, RESTORING, real};
 use crate::etcd_file::file::{Check, SnapshotFile, SnapshotFileError};
+use crate::etcd_file::import_rows;
 use crate::etcd_file::log::EtcdLog;
 
 /// The log ID of the restored state.
@@ -46,7 +40,7 @@ pub struct Restoration {
     /// clients of the old cluster get an error instead of confusing them. With 0, the history
     /// stays.
     pub bump_revision: u64,
-    /// If the file's revision is below this one, it is raised to that instead, and compacted alike.
+    /// The revision is raised at least to this one, unless `bump_revision` is 0.
     pub revision_min: u64,
     /// Whether the new cluster is a standby for `jangada migrate`, which needs the revisions kept.
     pub standby: bool,
@@ -65,17 +59,6 @@ pub struct Restored {
     pub rows: u64,
     /// How many leases were recreated, because keys referred to them and the file lacked them.
     pub leases_recreated: usize,
-}
-
-/// The content of the snapshot's buckets, apart from the rows.
-#[derive(Default)]
-struct StoreMetadata {
-    /// The last applied index of the old log.
-    consistent_index: u64,
-    compacted: Option<i64>,
-    /// Each lease's ID, TTL and remaining TTL, in seconds.
-    leases: Vec<(i64, i64, i64)>,
-    auth: AuthReader,
 }
 
 /// Restores a snapshot into the data directory.
@@ -113,15 +96,14 @@ pub(super) fn import_store(
     let opened = config.create_store_dir().and_then(|()| jangada_kv::open_storage(&store));
     let storage = opened.map_err(|error| io_at(&store, error))?;
     let mut import = Import::begin(storage)?;
-    let metadata = read(file, &mut import)?;
-    check_complete(&restoration.snapshot, metadata.consistent_index)?;
+    let metadata = import_rows(&file.reader()?, &mut import)?;
+    check_complete(&restoration.snapshot, metadata.applied)?;
     let newest = import.revision().max(metadata.compacted.unwrap_or_default());
     let bump = i64::try_from(restoration.bump_revision).unwrap_or(i64::MAX);
     let revision_min = i64::try_from(restoration.revision_min).unwrap_or(i64::MAX);
     let compacted = match bump {
-        _ if newest < revision_min => Some(revision_min.min(REVISION_MAX)),
         0 => metadata.compacted,
-        bump => Some(newest.saturating_add(bump).min(REVISION_MAX)),
+        bump => Some(newest.saturating_add(bump).max(revision_min).min(REVISION_MAX)),
     };
     let hash = import.digest() ^ compacted.unwrap_or_default().rotate_left(32) as u64;
     let hash = hash ^ u64::from(restoration.standby);
@@ -134,15 +116,8 @@ pub(super) fn import_store(
         group: None,
     };
     let (applied, record) = (APPLIED.index.0, applied_state.encode());
-    let auth = metadata.auth.finish()?;
-    let rest = ImportMetadata {
-        applied,
-        record,
-        compacted,
-        leases: metadata.leases,
-        auth,
-        standby: restoration.standby,
-    };
+    let rest =
+        ImportMetadata { applied, record, compacted, standby: restoration.standby, ..metadata };
     let Imported { revision, rows, leases_recreated } = import.finish(rest)?;
     let renamed = std::fs::rename(&store, config.store_file());
     let synced = renamed.and_then(|()| File::open(config.store_dir())?.sync_all());
@@ -273,59 +248,6 @@ impl RestoreGuard {
         let synced = File::open(&self.folder).and_then(|folder| folder.sync_all());
         synced.map_err(|error| io_at(&self.folder, error))
     }
-}
-
-/// Imports the rows, and returns the content of the other buckets. Members and alarms belong to the
-/// old cluster, and are skipped.
-fn read(file: &SnapshotFile, import: &mut Import) -> Result<StoreMetadata, SnapshotFileError> {
-    let reader = file.reader()?;
-    let mut metadata = StoreMetadata::default();
-    let mut bucket = Vec::new();
-    let walked = reader.walk(&mut |item| {
-        match item {
-            Item::Bucket(name) => {
-                bucket.clear();
-                bucket.extend_from_slice(name);
-            }
-            Item::Entry { key, value } => match bucket.as_slice() {
-                KEY => import.row(key, value)?,
-                META if key == SCHEDULED || key == FINISHED => {
-                    let revision = revision_of(value).filter(|revision| *revision >= 0);
-                    let revision = revision.ok_or_else(|| SnapshotFileError::Entry {
-                        bucket: "meta",
-                        problem: "malformed compact revision".to_owned(),
-                    })?;
-                    metadata.compacted = metadata.compacted.max(Some(revision).filter(|r| *r > 0));
-                }
-                META if key == CONSISTENT_INDEX => {
-                    metadata.consistent_index = value.try_into().map_or(0, u64::from_be_bytes);
-                }
-                LEASE => metadata.leases.push(lease(key, value)?),
-                AUTH => metadata.auth.setting(key, value)?,
-                ROLES => metadata.auth.role(value)?,
-                USERS => metadata.auth.user(value)?,
-                _ => {}
-            },
-        }
-        Ok(())
-    });
-    match walked {
-        Ok(()) => Ok(metadata),
-        Err(WalkError::Read(error)) => Err(error.into()),
-        Err(WalkError::Visit(error)) => Err(error),
-    }
-}
-
-/// Decodes a lease: its ID, its TTL and its remaining TTL in seconds.
-fn lease(key: &[u8], value: &[u8]) -> Result<(i64, i64, i64), SnapshotFileError> {
-    let bad =
-        |problem: &str| SnapshotFileError::Entry { bucket: "lease", problem: problem.to_owned() };
-    let LeaseRow { id, ttl, remaining } =
-        LeaseRow::decode(value).map_err(|_| bad("malformed lease"))?;
-    if key != id.to_be_bytes() {
-        return Err(bad("a lease's key is not its ID"));
-    }
-    Ok((id, ttl, remaining))
 }
 
 /// Creates the log that continues the imported store.

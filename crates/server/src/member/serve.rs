@@ -21,7 +21,7 @@ use jangada::wal::FileDisk;
 use jangada_etcd::ApiService;
 use jangada_kv::{Command, EngineThread};
 use jangada_listen::{Security, Server};
-use jangada_ops::backup::Repository;
+use jangada_ops::backup::{Repository, run_schedule};
 use jangada_ops::joining::{Joiner, reconciler};
 use jangada_ops::{
     BackgroundTask, Cluster, LeaderCallRouter, Monitored, Signals, Spawn, Startup, TokioRuntime,
@@ -54,8 +54,8 @@ pub(super) struct ServeResources {
     pub(super) clean_shutdown: CleanShutdown,
     /// Set if members join by themselves.
     pub(super) joiner: Option<Joiner>,
-    /// Where scheduled backups go, and this member's incarnation.
-    pub(super) backups: Option<(Repository, u64)>,
+    /// Where scheduled backups go.
+    pub(super) backups: Option<Repository>,
     /// The password of root, if this member enables authentication.
     pub(super) root_password: Option<String>,
 }
@@ -219,7 +219,7 @@ fn spawn_tasks(
     api: &KvMember,
     has_page: bool,
     security: Arc<dyn PeerSecurity>,
-    repository: Option<(Repository, u64)>,
+    repository: Option<Repository>,
 ) -> io::Result<Vec<JoinHandle<()>>> {
     let (data, log) =
         (FileDisk::read_only(config.store_dir())?, FileDisk::read_only(&config.wal_dir)?);
@@ -229,8 +229,9 @@ fn spawn_tasks(
     if let Some(settings) = config.auto_compaction {
         tasks.push(spawn_local(compaction::run_compactor(settings, api.clone())));
     }
-    if let Some((settings, (repository, incarnation))) = config.backup.clone().zip(repository) {
-        tasks.push(spawn_local(backups::run(api.clone(), settings, repository, incarnation)));
+    if let Some((settings, repository)) = config.backup.clone().zip(repository) {
+        let store = backups::StoreSubject(api.clone(), config.store_dir());
+        tasks.push(spawn_local(run_schedule(api.clone(), store, settings, repository)));
     }
     Ok(tasks)
 }

@@ -17,7 +17,9 @@ use std::time::Duration;
 use bytesize::ByteSize;
 pub(crate) use files::ServerFiles;
 use jangada_ops::audit::{AuditSettings, Output, Prefixes, WhenFull};
-use jangada_ops::backup::{BackupError, BackupSettings, Key, Location, Repository, Retention};
+use jangada_ops::backup::{
+    BackupError, BackupSettings, Key, Location, Moment, Repository, RestorePlan, Retention,
+};
 use properties::{Properties, invalid};
 pub(crate) use security::Tls;
 
@@ -308,9 +310,8 @@ impl Config {
     pub(crate) fn check_restore(&self) -> Result<(), BackupError> {
         let Some(location) = &self.restore_from else { return Ok(()) };
         let key = self.backup_key_file.as_deref().map(Key::read).transpose()?;
-        let is_found = Repository::open(location, key).and_then(|repository| {
-            repository.chosen()?.map_or(Ok(false), |name| repository.contains(&name))
-        });
+        let is_found = Repository::open(location, key)
+            .and_then(|repository| Ok(RestorePlan::of(&repository, Moment::Newest)?.is_some()));
         let problem = match is_found {
             Ok(true) => return Ok(()),
             Ok(false) => "there is no backup".to_owned(),
@@ -513,7 +514,12 @@ fn backup(properties: &mut Properties) -> Result<Option<BackupSettings>, ConfigE
     let location =
         properties.text("jangada.backup.url").map(|text| Location::of_folder(&text)).transpose();
     let location = location.map_err(|error| invalid("jangada.backup.url", error))?;
-    Ok(location.map(|location| BackupSettings { location, interval, retention }))
+    Ok(location.map(|location| BackupSettings {
+        location,
+        interval,
+        piece_interval: None,
+        retention,
+    }))
 }
 
 /// Reads an address from the settings named `host` and `port`; `None` if the port is not set.

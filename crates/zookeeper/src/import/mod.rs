@@ -23,6 +23,7 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 pub use file_system::{Content, FileKind, FileSystem, LocalFiles};
+use jangada_ops::backup::RestorePlan;
 
 use crate::state::{FirstTree, Origin, Password, Position};
 use crate::tree::image::{self, Loaded};
@@ -79,8 +80,8 @@ pub enum ImportError {
     /// A server of an ensemble has a snapshot, but no log.
     #[error(
         "ZooKeeper has left a snapshot, but {} has no log, so writes may be missing; check \
-         dataLogDir and its volume; if no client has connected since that snapshot, remove the file \
-         currentEpoch beside it",
+         dataLogDir and its volume; if no client has connected since that snapshot, remove the \
+         file currentEpoch beside it",
         .0.display()
     )]
     NoLog(PathBuf),
@@ -104,10 +105,10 @@ pub enum ImportError {
     },
     /// The ensemble has begun without writes that this server has.
     #[error(
-        "this server does not join, because it has newer data: ZooKeeper's files in version-2 reach \
-         the zxid {zxid:#x}, but the ensemble has begun with {origin}; to begin again with these \
-         files, and lose the writes since, stop all servers, move `jangada` and `version-2` away on \
-         the others, and start this one first; to give the files up, move them away"
+        "this server does not join, because it has newer data: ZooKeeper's files in version-2 \
+         reach the zxid {zxid:#x}, but the ensemble has begun with {origin}; to begin again with \
+         these files, and lose the writes since, stop all servers, move `jangada` and `version-2` \
+         away on the others, and start this one first; to give the files up, move them away"
     )]
     Newer {
         /// The last transaction in this server's files.
@@ -187,8 +188,8 @@ impl<F: FileSystem> Files<F> {
             }
             tracing::warn!(
                 folder = %self.logs.display(),
-                "found a snapshot of ZooKeeper, but no log; if it has taken writes since that \
-                 snapshot, then dataLogDir is wrong, or its volume is not mounted"
+                "found a snapshot, but no log; a hand-back leaves that, but if ZooKeeper has taken \
+                 writes since, then dataLogDir is wrong, or its volume is not mounted"
             );
         }
         let first = logs.iter().rposition(|(zxid, _)| *zxid <= begin).unwrap_or(0);
@@ -224,7 +225,8 @@ impl<F: FileSystem> Files<F> {
             "read ZooKeeper's data"
         );
         let sessions = sessions.into_iter().map(|(id, timeout)| (id, (timeout, password_of(id))));
-        Ok(FirstTree { tree, sessions: sessions.collect(), base: (position.epoch + 1) << 32 })
+        let base = (position.epoch + 1) << 32;
+        Ok(FirstTree { tree, sessions: sessions.collect(), base, parent: None })
     }
 
     /// Passes each transaction of a log file to `take`. With verification, fails if intact records
@@ -293,9 +295,9 @@ impl<F: FileSystem> Files<F> {
 
 /// Reads a backup as the first tree of a new cluster. The sessions and their ephemeral nodes are
 /// dropped, because their clients may have seen later states than the backup has.
-pub(crate) fn restored(input: &mut dyn Read) -> io::Result<FirstTree> {
+pub(crate) fn restored(input: &mut dyn Read, plan: &RestorePlan) -> io::Result<FirstTree> {
     let Loaded { mut tree, digest, .. } = image::read(input)?;
-    let mut zxid = digest.map_or(0, |digest| digest.zxid);
+    let mut zxid = digest.map_or(0, |digest| digest.zxid).max(plan.revision_max.cast_signed());
     tree.root().walk("", |_, node| zxid = zxid.max(node.stored.mzxid).max(node.stored.pzxid));
     for path in tree.ephemerals().values().flatten().cloned().collect::<Vec<_>>() {
         tree.remove(&path);
@@ -303,7 +305,8 @@ pub(crate) fn restored(input: &mut dyn Read) -> io::Result<FirstTree> {
     tree.add_built_in_nodes();
     quota::restart_all(&mut tree);
     // Skips at least 2^32 zxids, which the lost cluster may have used after the backup.
-    Ok(FirstTree { tree, sessions: Default::default(), base: ((zxid >> 32) + 2) << 32 })
+    let (base, parent) = (((zxid >> 32) + 2) << 32, plan.last().and_then(|name| name.place));
+    Ok(FirstTree { tree, sessions: Default::default(), base, parent })
 }
 
 /// Reads `snapshot` and replays `log` on it, as an import would. This is the entry point for

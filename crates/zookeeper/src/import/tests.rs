@@ -34,7 +34,7 @@ fn read_files(files: &Files) -> Result<FirstTree, ImportError> {
 /// Imports the folder, and checks every node's Stat and every session against `tree.txt`.
 #[track_caller]
 fn assert_complete(folder: &TempDir) {
-    let FirstTree { tree, sessions, base } = read(folder).expect("it can be read");
+    let FirstTree { tree, sessions, base, .. } = read(folder).expect("it can be read");
     let mut lines = Vec::new();
     tree.root().walk("", |path, node| {
         let stat = node.stat();
@@ -153,7 +153,8 @@ fn a_tree_that_differs_from_the_digest_is_refused() {
 fn a_restored_tree_has_no_sessions_and_no_ephemeral_nodes() {
     let mut file =
         File::open(Path::new(TESTDATA).join("version-2/snapshot.15")).expect("it is there");
-    let FirstTree { tree, sessions, base } = restored(&mut file).expect("it is whole");
+    let FirstTree { tree, sessions, base, .. } =
+        restored(&mut file, &Default::default()).expect("it is whole");
     assert!(
         sessions.is_empty()
             && tree.get("/before/live").is_none()

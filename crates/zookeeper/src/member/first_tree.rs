@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jangada::ProposeError;
-use jangada_ops::backup::{BackupError, Key, Location, Repository};
+use jangada_ops::backup::{BackupError, Key, Location, Moment, Repository, RestorePlan};
 use jangada_ops::joining::{EventKind, Site};
 use jangada_ops::{Cluster, Runtime};
 
@@ -190,14 +190,14 @@ pub(crate) fn repository(config: &Config, location: &Location) -> Result<Reposit
 /// as it is open, so a crash during the download leaves nothing behind.
 pub(crate) fn download(repository: &Repository, scratch: &Path) -> Result<FirstTree, BackupError> {
     let location = repository.location();
-    let name = repository
-        .chosen()?
+    let plan = RestorePlan::of(repository, Moment::Newest)?
         .ok_or_else(|| BackupError::Setting(format!("{location} has no backup")))?;
     let mut file =
         File::options().read(true).write(true).create(true).truncate(true).open(scratch)?;
     std::fs::remove_file(scratch)?;
-    repository.get(&name, &mut file)?;
+    plan.warning.inspect(|warning| tracing::warn!("{warning}"));
+    repository.get(&plan.full, &mut file)?;
     file.rewind()?;
-    tracing::info!(location = %location.with_object(&name), "restoring a backup");
-    Ok(import::restored(&mut file)?)
+    tracing::info!(location = %location.with_object(&plan.full), "restoring a backup");
+    Ok(import::restored(&mut file, &plan)?)
 }

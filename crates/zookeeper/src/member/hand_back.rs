@@ -10,12 +10,14 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use jangada::NodeId;
 use jangada_ops::joining::TcpSite;
-use jangada_ops::{Runtime, TokioRuntime};
+use jangada_ops::membership::Connection;
+use jangada_ops::{Cluster, Runtime, TokioRuntime};
 use serde::{Deserialize, Serialize};
 
-use super::RunError;
 use super::moving::Mover;
+use super::{RunError, server_of};
 use crate::config::Config;
 use crate::ensemble::ServerId;
 use crate::import::LocalFiles;
@@ -45,6 +47,8 @@ pub enum HandBack {
         ready: Vec<ServerId>,
         /// The other servers of the ensemble.
         waiting: Vec<ServerId>,
+        /// Whether a member runs on any of those.
+        is_under_way: bool,
     },
 }
 
@@ -67,7 +71,10 @@ pub fn hand_back(config: &Config, mut report: impl FnMut(&HandBack)) -> Result<H
     };
     let _lock = lock().map_err(|error| RunError::Folder {
         path: path.clone(),
-        problem: format!("{error}; run this beside a server that serves, and as its user"),
+        problem: format!(
+            "{error}; run this beside a server that serves, and as its user; if version-2 is still \
+             a folder on all servers, nothing has moved, and you can simply start ZooKeeper"
+        ),
     })?;
     let (mut last, mut deadline) = (HandBack::Asked, Instant::now() + ANSWER_TIMEOUT);
     loop {
@@ -80,7 +87,7 @@ pub fn hand_back(config: &Config, mut report: impl FnMut(&HandBack)) -> Result<H
         }
         let is_final = match &last {
             HandBack::Refused(_) => true,
-            HandBack::Closed { waiting, .. } => waiting.is_empty(),
+            HandBack::Closed { is_under_way, .. } => !is_under_way,
             HandBack::Asked | HandBack::Closing => false,
         };
         if is_final || Instant::now() >= deadline {
@@ -126,13 +133,17 @@ impl<'a> Requests<'a> {
     pub(crate) async fn report(&self) {
         loop {
             self.asked().await;
-            let (ready, waiting) = self.mover.with_state(|state| {
+            let (ready, waiting): (_, Vec<_>) = self.mover.with_state(|state| {
                 let servers = &state.ensemble().servers;
                 let alone = servers.is_empty().then_some(self.mover.servers.own);
                 let all = servers.keys().copied().chain(alone);
                 all.partition(|server| state.handed_back().contains(server))
             });
-            self.answer(&HandBack::Closed { ready, waiting }).await;
+            let is_under_way = self.mover.member.members().iter().any(|member| {
+                member.connection != Connection::None
+                    && waiting.contains(&server_of(NodeId(member.id)))
+            });
+            self.answer(&HandBack::Closed { ready, waiting, is_under_way }).await;
         }
     }
 

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use jangada::{Index, Term};
-use jangada_ops::backup::{BackupSettings, Content, Repository, run_schedule};
+use jangada_ops::backup::{BackupSettings, Repository, State, Subject, run_schedule};
 use jangada_ops::timestamp::unix_ms;
 use jangada_ops::{Cluster, Runtime, TokioRuntime};
 
@@ -18,9 +18,10 @@ use super::folder::{Folder, Identity};
 use super::{COMMAND_VERSION, Context, RunError};
 use crate::config::{Address, ServerFiles};
 use crate::ensemble::{Ensemble, Server};
-use crate::service::Mode;
+use crate::service::{Mode, Shared};
 use crate::state::{Command, Phase};
 use crate::tree::BUILT_IN;
+use crate::tree::image::Image;
 
 /// How often the tasks check for expired sessions, for the member's health, and for a new ensemble.
 const TICK: Duration = Duration::from_millis(100);
@@ -178,28 +179,62 @@ pub(crate) async fn collect(context: &Context) {
 }
 
 /// Takes scheduled backups, each a snapshot in ZooKeeper's format.
-pub(crate) async fn back_up(
-    context: &Context,
-    settings: BackupSettings,
-    repository: Repository,
-    incarnation: u64,
-) {
-    // Wait for the first node. If an ensemble is founded anew after a loss, its empty tree must not
-    // become the newest backup.
-    while context
-        .service
-        .with(|service| service.state().tree().totals().nodes <= BUILT_IN.len() as u64)
-    {
-        tokio::time::sleep(TICK).await;
-    }
-    let export = async || -> io::Result<Content> {
-        let image = context.service.with(|service| service.state().image());
-        Ok(Content {
-            revision: image.digest.zxid.unsigned_abs(),
-            write: Box::new(move |out| image.write(out)),
-        })
+pub(crate) async fn back_up(context: &Context, settings: BackupSettings, repository: Repository) {
+    let until = async |holds: fn(&crate::state::State) -> bool| {
+        while !context.service.with(|service| holds(service.state())) {
+            tokio::time::sleep(TICK).await;
+        }
     };
-    run_schedule(context.member().clone(), settings, repository, incarnation, export).await;
+    // An ensemble that was founded anew by mistake begins no second line while it is empty.
+    until(|state| {
+        let has_nodes = state.tree().totals().nodes > BUILT_IN.len() as u64;
+        state.is_open() && (has_nodes || !state.lineage().is_empty())
+    })
+    .await;
+    let (member, tree) = (context.member().clone(), TreeSubject(context.service.clone()));
+    tokio::select! {
+        () = run_schedule(member, tree, settings, repository) => {}
+        () = until(|state| state.phase() == Phase::Closed) => {}
+    }
+}
+
+/// The tree, whose zxid is both its index and its revision.
+struct TreeSubject(Shared);
+
+impl Subject for TreeSubject {
+    type State = Image;
+
+    fn index(&self) -> u64 {
+        self.0.with(|service| service.state().zxid().unsigned_abs())
+    }
+
+    fn lineage(&self) -> Bytes {
+        self.0.with(|service| service.state().lineage().to_owned().into())
+    }
+
+    fn lineage_command(&self, lineage: String) -> (BytesMut, u16) {
+        (Command::Lineage(lineage.into()).encode(), COMMAND_VERSION)
+    }
+
+    async fn export(&self) -> io::Result<Image> {
+        Ok(self.0.with(|service| service.state().image()))
+    }
+}
+
+impl State for Image {
+    type Summary = ();
+
+    fn index(&self) -> u64 {
+        self.digest.zxid.unsigned_abs()
+    }
+
+    fn revision(&self) -> u64 {
+        self.index()
+    }
+
+    fn write(&self, out: &mut dyn io::Write) -> io::Result<()> {
+        Image::write(self, out)
+    }
 }
 
 /// Saves each new ensemble in the identity, because the next start needs the peers' addresses

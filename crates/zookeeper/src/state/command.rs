@@ -42,6 +42,8 @@ pub(crate) enum Command<'a> {
     Close,
     /// Notes that this server has written the closed tree into ZooKeeper's folder.
     HandedBack(ServerId),
+    /// Replaces what the cluster remembers of its backups.
+    Lineage(Cow<'a, str>),
 }
 
 /// A client's write, in the order of its connection.
@@ -77,7 +79,7 @@ pub(crate) enum Part<'a> {
     Sessions(&'a [u8]),
     /// Completes the tree. `digest` is the tree's expected digest, and all later zxids are above
     /// `base`.
-    Last { base: i64, digest: u64, ensemble: Cow<'a, str>, origin: Origin },
+    Last { base: i64, digest: u64, ensemble: Cow<'a, str>, origin: Origin, lineage: Cow<'a, str> },
 }
 
 impl<'a> Command<'a> {
@@ -134,6 +136,10 @@ impl<'a> Command<'a> {
                 part.encode(&mut out);
             }
             Command::Close => out.put_u8(8),
+            Command::Lineage(lineage) => {
+                out.put_u8(10);
+                out.put_string(lineage);
+            }
             Command::HandedBack(server) => {
                 out.put_u8(9);
                 out.put_u32(*server);
@@ -178,6 +184,7 @@ impl<'a> Command<'a> {
             },
             [8] => Command::Close,
             [9] => Command::HandedBack(ServerId::from_be_bytes(reader.array()?)),
+            [10] => Command::Lineage(reader.string()?),
             _ => return Err(Malformed),
         })
     }
@@ -216,12 +223,13 @@ impl<'a> Part<'a> {
                 out.put_u8(2);
                 out.put_slice(records);
             }
-            Part::Last { base, digest, ensemble, origin } => {
+            Part::Last { base, digest, ensemble, origin, lineage } => {
                 out.put_u8(3);
                 out.put_i64(*base);
                 out.put_u64(*digest);
                 out.put_string(ensemble);
                 origin.encode(out);
+                out.put_string(lineage);
             }
         }
     }
@@ -235,6 +243,7 @@ impl<'a> Part<'a> {
                 digest: reader.u64()?,
                 ensemble: reader.string()?,
                 origin: Origin::decode(reader)?,
+                lineage: reader.string()?,
             },
             _ => return Err(Malformed),
         })

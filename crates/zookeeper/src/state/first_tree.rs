@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::iter;
 
 use bytes::{BufMut, BytesMut};
+use jangada_ops::backup::{Lineage, Place};
 
 use super::{Command, Effects, Moment, Origin, Outcome, Part, Password, Phase, Session, State};
 use crate::ensemble::Ensemble;
@@ -27,6 +28,8 @@ pub struct FirstTree {
     pub(crate) sessions: BTreeMap<i64, (i32, Password)>,
     /// The base of the new cluster's zxids, which is above every zxid in the tree.
     pub(crate) base: i64,
+    /// The backup that it comes from, if that belongs to a series.
+    pub(crate) parent: Option<Place>,
 }
 
 impl FirstTree {
@@ -34,7 +37,7 @@ impl FirstTree {
     pub(crate) fn empty(base: i64) -> FirstTree {
         let mut tree = Tree::bare();
         tree.add_built_in_nodes();
-        FirstTree { tree, sessions: BTreeMap::new(), base }
+        FirstTree { tree, sessions: BTreeMap::new(), base, parent: None }
     }
 
     /// Whether the tree has a node at `path`.
@@ -53,7 +56,8 @@ impl FirstTree {
     ) -> impl Iterator<Item = BytesMut> {
         let (base, digest) = (self.base, self.tree.totals().digest);
         let ensemble = ensemble.to_string().into();
-        let mut last = Some(Part::Last { base, digest, ensemble, origin });
+        let lineage = Lineage::child_of(self.parent).encode().into();
+        let mut last = Some(Part::Last { base, digest, ensemble, origin, lineage });
         let (mut nodes, mut sessions) = (self.tree.root().descendants(""), self.sessions.iter());
         let (mut numbers, mut records) = (0.., Vec::new());
         put_node(&mut records, "", self.tree.root());
@@ -108,13 +112,13 @@ impl State {
         match part {
             Part::Nodes(records) => self.load_nodes(Reader(records))?,
             Part::Sessions(records) => self.load_sessions(Reader(records))?,
-            Part::Last { base, digest, ensemble, origin } => {
+            Part::Last { base, digest, ensemble, origin, lineage } => {
                 if digest != self.tree.totals().digest {
                     return Err(Malformed);
                 }
                 self.phase = Phase::Open { base };
                 self.zxid = base;
-                self.origin = origin;
+                (self.origin, self.lineage) = (origin, lineage.into());
                 let ensemble = ensemble.parse().map_err(|_| Malformed)?;
                 self.set_ensemble(
                     ensemble,

@@ -69,6 +69,8 @@ pub(crate) struct State {
     ensemble: Arc<Ensemble>,
     phase: Phase,
     origin: Origin,
+    /// What the cluster remembers of its backups.
+    lineage: String,
     /// The servers that have handed the closed tree back to ZooKeeper.
     handed_back: BTreeSet<ServerId>,
     /// The zxid of the last command that has taken effect.
@@ -151,6 +153,7 @@ impl Default for State {
             ensemble: Arc::default(),
             phase: Phase::Loading { attempt: 0, parts: 0 },
             origin: Origin::Empty,
+            lineage: String::new(),
             handed_back: BTreeSet::new(),
             zxid: 0,
         }
@@ -219,6 +222,10 @@ impl State {
     /// What the cluster began with, once it has its first tree.
     pub(crate) fn origin(&self) -> Origin {
         self.origin
+    }
+
+    pub(crate) fn lineage(&self) -> &str {
+        &self.lineage
     }
 
     pub(crate) fn handed_back(&self) -> &BTreeSet<ServerId> {
@@ -292,6 +299,10 @@ impl State {
             }
             Command::Declare(text) => {
                 self.set_ensemble(text.parse().map_err(|_| Malformed)?, now, effects);
+                Outcome::Nothing
+            }
+            Command::Lineage(lineage) => {
+                (self.lineage, self.zxid) = (lineage.into(), zxid);
                 Outcome::Nothing
             }
             Command::Close => {

@@ -60,6 +60,7 @@ impl State {
             Phase::Closed => out.put_u8(2),
         }
         self.origin.encode(out);
+        out.put_string(&self.lineage);
         out.put_length(self.handed_back.len());
         self.handed_back.iter().for_each(|server| out.put_u32(*server));
         out.put_string(&self.ensemble.to_string());
@@ -86,6 +87,7 @@ impl State {
             _ => return Err(Malformed),
         };
         let origin = Origin::decode(&mut reader)?;
+        let lineage = reader.string()?.into();
         let handed_back = reader.list(|reader| reader.array().map(u32::from_be_bytes))?;
         let ensemble = Arc::new(reader.string()?.parse().map_err(|_| Malformed)?);
         let sessions = reader.list(|reader| {
@@ -99,6 +101,7 @@ impl State {
             ensemble,
             phase,
             origin,
+            lineage,
             handed_back: handed_back.into_iter().collect(),
             zxid,
             ..State::default()

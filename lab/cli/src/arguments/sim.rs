@@ -8,6 +8,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Args, Subcommand};
 use jangada_sim::run::explore::SHRINK_RUNS_MAX;
 use jangada_sim::{FaultPlan, Scenario, Seed};
+use jangada_sim_backups::BackupsScenario;
 use jangada_sim_etcd::WORLDS;
 use jangada_sim_joining::{EnsembleScenario, JoiningScenario, MoveScenario};
 use jangada_sim_sharded::ShardedScenario;
@@ -27,6 +28,8 @@ Worlds:
   operator    the store, while an operator changes its servers; takes longer
   joining     servers that join by themselves, and an operator's mistakes
   ensemble    the same for ZooKeeper's servers
+  move        the move from ZooKeeper's files, and the way back
+  backups     scheduled and continuous backups, and restores
   sharded     many groups that split and move between hosts; takes longer
   zookeeper   ZooKeeper's sessions, pipelines and watches
 
@@ -138,8 +141,14 @@ impl Sweep {
 }
 
 fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
-    let others: [&dyn Scenario; 5] =
-        [&JoiningScenario, &EnsembleScenario, &MoveScenario, &ShardedScenario, &ZooKeeperScenario];
+    let others: [&dyn Scenario; 6] = [
+        &JoiningScenario,
+        &EnsembleScenario,
+        &MoveScenario,
+        &BackupsScenario,
+        &ShardedScenario,
+        &ZooKeeperScenario,
+    ];
     WORLDS.into_iter().chain(others)
 }
 

@@ -32,13 +32,17 @@ struct Operator {
     size: u64,
     /// The servers whose files are damaged or gone.
     damaged: BTreeSet<Machine>,
+    /// Whether all servers but one start on empty volumes.
+    has_new_volumes: bool,
 }
 
 /// Moves an ensemble of about `size` servers in, hands it back, and moves it in again.
 pub(crate) async fn run(world: Rc<World>, size: u64) {
     let size = pick([1, size, size, size, size + 1, size + 2]).unwrap_or(size).clamp(1, 5);
-    let damaged = (1..=size).filter(|_| one_in(5)).collect();
-    let operator = Operator { world, size, damaged };
+    let has_new_volumes = one_in(5);
+    let is_damaged = |machine: &u64| if has_new_volumes { *machine > 1 } else { one_in(5) };
+    let damaged = (1..=size).filter(is_damaged).collect();
+    let operator = Operator { world, size, damaged, has_new_volumes };
     operator.replace_servers().await;
     if size > 2 && one_in(2) {
         operator.lose_a_sender().await;
@@ -108,7 +112,8 @@ impl Operator {
             let replica = zookeeper.stop(machine);
             let damages =
                 [Damage::LogsLost, Damage::SnapshotsLost, Damage::Flipped, Damage::RecordLost];
-            let damage = if one_in(3) { Some(Damage::Wiped) } else { pick(damages) };
+            let damage =
+                if self.has_new_volumes || one_in(3) { Some(Damage::Wiped) } else { pick(damages) };
             let damage = damage.filter(|_| self.damaged.contains(&machine));
             self.note("replaces a server", format_args!("m{machine}, {damage:?}, {replica:x?}"));
             self.world.at(machine, |server| {

@@ -50,7 +50,7 @@ pub(crate) async fn run(world: &Rc<World>, spawner: Spawner) {
         world.checks.count("crashes in a folder");
     };
     let exited = async {
-        if let Err(error) = server.live().await {
+        if let Err(error) = Box::pin(server.live()).await {
             tracing::error!("{error}");
             server.seat(|seat| seat.error = Some(error));
         }
@@ -134,7 +134,9 @@ impl Server {
             join(serving, roster.run()).await;
             pending().await
         };
-        let outcome = first(process.run(opened, duties), give_up(member.handle())).await;
+        // Each `first` holds its futures several times over, which no stack could take.
+        let running = Box::pin(process.run(opened, Box::pin(duties)));
+        let outcome = first(running, give_up(member.handle())).await;
         (outcome, member.handle().status().last)
     }
 

@@ -36,7 +36,9 @@ pub(crate) fn run(options: &arguments::Client, snapshot: &SnapshotFile) -> Resul
     match &snapshot.command {
         SnapshotCommand::Save { file, key } => save(options, file, key),
         SnapshotCommand::List { folder } => stored::list(options, folder),
-        SnapshotCommand::Status { file, key } => status(options, &stored::fetch(file, key)?.path),
+        SnapshotCommand::Status { file, to, key } => {
+            status(options, &stored::fetch(file, *to, key)?.path)
+        }
         SnapshotCommand::Restore(what) => restore(options, what),
     }
 }
@@ -250,12 +252,14 @@ pub(crate) fn check_kind(path: &Path) -> Result<(), Failure> {
     // The caller opens the file again, and reports errors.
     let _ = File::open(path).and_then(|mut file| file.read_exact(&mut start));
     let problem = match &start {
-        _ if path.is_dir() => "is a directory; name a file that 'snapshot save' has written",
+        _ if path.is_dir() => {
+            "is a directory; name a file that 'snapshot save' has written, or end a folder in /"
+        }
         [0x1f, 0x8b, ..] => "is compressed; unpack it with gunzip first",
         b"age-" => "is encrypted; name its key with --backup-key-file",
         b"redb" => {
-            "is the store of a Jangada member, not a snapshot: unlike etcd's, its member/snap/db is \
-             no backup, since it lacks the large values and the latest writes; back up with \
+            "is the store of a Jangada member, not a snapshot: unlike etcd's, its member/snap/db \
+             is no backup, since it lacks the large values and the latest writes; back up with \
              'jangada snapshot save'; to recover from a whole data directory, start the server \
              there with --force-new-cluster"
         }
@@ -296,7 +300,7 @@ pub(crate) fn restore_directory(what: &SnapshotRestore) -> Result<(Restored, Str
             "--mark-compacted goes with a --bump-revision above 0".to_owned(),
         ));
     }
-    let file = stored::fetch(&what.file, &what.key)?;
+    let file = stored::fetch(&what.file, what.to, &what.key)?;
     check_kind(&file.path)?;
     // Uses the server's parser, so that the options mean the same.
     let flag = |name: &str, value: &OsString| {
@@ -324,7 +328,7 @@ pub(crate) fn restore_directory(what: &SnapshotRestore) -> Result<(Restored, Str
             snapshot: file.path.clone(),
             skip_hash_check: what.skip_hash_check,
             bump_revision: if what.standby { 0 } else { what.bump_revision },
-            revision_min: 0,
+            revision_min: file.plan.common_revision(what.bump_revision),
             standby: what.standby,
         },
     )?;

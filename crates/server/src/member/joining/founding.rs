@@ -4,7 +4,9 @@ use std::error::Error;
 use std::fs::{self, File};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 
+use jangada_etcd::etcd_file::fetch;
 use jangada_kv::{Command, MemberAttributes};
+use jangada_ops::backup::RestorePlan;
 use jangada_ops::joining::{Declaration, Joiner};
 use jangada_ops::timestamp::unix_ms;
 use jangada_ops::{Cluster, Runtime, TokioRuntime};
@@ -15,12 +17,8 @@ use crate::config::{Config, Joining, default_wal_dir};
 use crate::member::forced::REVISION_BUMP;
 use crate::member::{Restoration, RunError, backups, restore as restore_file};
 
-/// The time from which a restored cluster's revision is counted: 2026-01-01, in Unix milliseconds.
-const REVISION_EPOCH_MS: u64 = 1_767_225_600_000;
-
-/// How fast that count rises. No cluster keeps this up on average from its start, so its revision
-/// never overtakes the count. A higher rate would soon exceed the 14 digits that Lua prints.
-const REVISIONS_PER_MS: u64 = 250;
+/// After so many pieces, a restore logs its progress.
+const PROGRESS_PIECES: usize = 100;
 
 /// The configuration of a cluster that has only this server, and IDs that none had before.
 pub(super) fn alone(config: &Config, declaration: &Declaration) -> Result<Config, RunError> {
@@ -45,7 +43,7 @@ pub(super) fn restore(
 ) -> Result<Option<String>, Box<dyn Error + Send + Sync>> {
     let Some(location) = &settings.restore_from else { return Ok(None) };
     let repository = backups::open(config, "restore-from", location)?;
-    let Some(name) = repository.chosen()? else {
+    let Some(plan) = RestorePlan::of(&repository, settings.restore_to)? else {
         if settings.never_starts_empty {
             let advice = "correct it; --never-start-empty rules out an empty cluster";
             return Err(format!("{location} has no backup; {advice}").into());
@@ -59,26 +57,37 @@ pub(super) fn restore(
         tracing::warn!(%location, "there is no backup to start from");
         return Ok(None);
     };
-    let location = location.with_object(&name);
+    if plan.is_repeated {
+        let problem = "a cluster was restored from this series or moment before, and has newer \
+                       backups; to take those, name only the folder, without --restore-to; to give \
+                       them up, move them away";
+        return Err(problem.into());
+    }
+    plan.warning.inspect(|warning| tracing::warn!("{warning}"));
+    let location = location.with_object(&plan.to_string());
     tracing::info!(%location, "all declared members are empty; restoring a backup");
     let staging = staging_dir(config);
     remove_if_there(&staging)?;
     fs::DirBuilder::new().mode(0o700).recursive(true).create(&staging)?;
     let snapshot = staging.join("backup.db");
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&snapshot)?;
-    repository.get(&name, &mut file)?;
+    let create =
+        |path| File::options().read(true).write(true).create_new(true).mode(0o600).open(path);
+    let (scratch, pieces) = (staging.join("pieces"), plan.pieces.len());
+    let progress = |done: usize| {
+        if done.is_multiple_of(PROGRESS_PIECES) {
+            tracing::info!(done, pieces, "fetching the changes after the full backup");
+        }
+    };
+    fetch(&repository, &plan, (&mut create(&scratch)?, &mut create(&snapshot)?), progress)?;
+    fs::remove_file(scratch)?;
 
     let mut staged = Config { data_dir: staging.join("data"), ..config.clone() };
     if config.wal_dir == default_wal_dir(&config.data_dir) {
         staged.wal_dir = default_wal_dir(&staged.data_dir);
     }
-    // A fixed jump would give out the same revisions again if this backup was restored before, and
-    // nothing but the clock outlasts the loss of all disks.
     let standby = settings.is_standby;
-    let (bump_revision, revision_min) = match standby {
-        true => (0, 0),
-        false => (REVISION_BUMP, unix_ms().saturating_sub(REVISION_EPOCH_MS) * REVISIONS_PER_MS),
-    };
+    let bump_revision = if standby { 0 } else { REVISION_BUMP };
+    let revision_min = plan.fresh_revision(REVISION_BUMP, unix_ms());
     let what =
         Restoration { snapshot, skip_hash_check: false, bump_revision, revision_min, standby };
     let restored = restore_file(&staged, &what)?;

@@ -1,0 +1,330 @@
+//! A cluster. Its consensus is a model: one log of committed entries, which each member applies at
+//! its own pace. A deposed leader believes that it leads until it applies the next entry.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::rc::Rc;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::join;
+use jangada_etcd::etcd_file::StoreState;
+use jangada_kv::auth::AuthCommand;
+use jangada_kv::{
+    COMMAND_VERSION, Command, CommittedCommand, DeleteRangeRequest, KeyValue, LeaseCommand,
+    Options, PutRequest, RangeRequest, ReadHandle, WriteHandle,
+};
+use jangada_ops::backup::{
+    BackupFigures, BackupSettings, BackupStatus, Consensus, Lineage, Repository, Schedule, Subject,
+};
+use jangada_sim::SimDisk;
+use jangada_sim::runtime::executor::{Scope, between, now_us, one_in, random, sleep_between};
+use jangada_sim_etcd::store::{encode, open_storage};
+use jangada_sim_joining::SimClock;
+use jangada_store::Exported;
+
+/// The right time at the start of a run, in Unix milliseconds: a minute before a day ends.
+const START_MS: u64 = 1_798_761_540_000;
+
+/// How long a round trip to a majority takes.
+const ROUND_TRIP_US: (u64, u64) = (100, 200_000);
+
+/// The pause between two writes, and between two steps of a member.
+const PAUSE_US: (u64, u64) = (1_000, 1_200_000);
+
+/// The keys and the leases that clients use.
+const KEYS: u64 = 12;
+const LEASES: u64 = 3;
+
+pub(crate) struct Cluster {
+    pub(crate) id: u64,
+    settings: BackupSettings,
+    repository: Repository,
+    /// The entries from index 2 on. A new leader's has no command.
+    log: RefCell<Vec<Option<Bytes>>>,
+    term: Cell<u64>,
+    /// A store that applies each entry as soon as it is committed.
+    witness: Member,
+    /// The state at each index from 1 on, with the time of its commit.
+    pub(crate) history: RefCell<Vec<(u64, Contents)>>,
+    pub(crate) members: Vec<Member>,
+    pub(crate) is_idle: Cell<bool>,
+}
+
+pub(crate) struct Member {
+    disk: SimDisk,
+    /// `None` only during a restart.
+    store: RefCell<Option<WriteHandle>>,
+    applied: Cell<u64>,
+    leads_in: Cell<Option<u64>>,
+    /// By how much its clock is wrong.
+    pub(crate) skew_ms: Cell<i64>,
+    process: RefCell<Option<Scope>>,
+    status: RefCell<Rc<BackupStatus>>,
+}
+
+/// What clients can read of a store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Contents {
+    pub(crate) revision: u64,
+    pub(crate) keys: Vec<KeyValue>,
+    /// Each with its TTL.
+    pub(crate) leases: Vec<(i64, i64)>,
+    roles: Vec<String>,
+}
+
+/// The right time, in Unix milliseconds.
+pub(crate) fn unix_ms(at_us: u64) -> u64 {
+    START_MS + at_us / 1000
+}
+
+pub(crate) fn open_store(disk: &SimDisk) -> WriteHandle {
+    let storage = open_storage(&disk.handle()).expect("the disk works");
+    WriteHandle::open(Some(storage), Options::DEFAULT).expect("the disk works")
+}
+
+impl Contents {
+    pub(crate) fn of(reader: &ReadHandle) -> Contents {
+        let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        let ((revision, keys), store) = (reader.range(&all), reader.read());
+        Contents {
+            revision: revision.unsigned_abs(),
+            keys: keys.expect("the disk works").kvs,
+            leases: store.leases().iter().map(|lease| (lease.uid.id, lease.ttl)).collect(),
+            roles: store.auth().roles().keys().cloned().collect(),
+        }
+    }
+}
+
+impl Member {
+    fn on(disk: SimDisk) -> Member {
+        let (leads_in, skew_ms, process, status) = Default::default();
+        let (store, applied) = (RefCell::new(Some(open_store(&disk))), Cell::new(1));
+        Member { disk, store, applied, leads_in, skew_ms, process, status }
+    }
+
+    fn with_store<T>(&self, act: impl FnOnce(&mut WriteHandle) -> T) -> T {
+        act(self.store.borrow_mut().as_mut().expect("a restart takes no time"))
+    }
+
+    fn reader(&self) -> ReadHandle {
+        self.with_store(|store| store.reader())
+    }
+
+    pub(crate) fn figures(&self) -> BackupFigures {
+        self.status.borrow().figures()
+    }
+}
+
+impl Cluster {
+    /// Starts `size` members, each on a copy of `disk`, whose store has applied the index 1.
+    pub(crate) fn start(
+        disk: &SimDisk,
+        size: u64,
+        settings: BackupSettings,
+        repository: Repository,
+    ) -> Rc<Cluster> {
+        let witness = Member::on(disk.durable_copy());
+        let history = RefCell::new(vec![(now_us(), Contents::of(&witness.reader()))]);
+        let members = (0..size).map(|_| Member::on(disk.durable_copy())).collect();
+        let (id, (log, term, is_idle)) = (random(), Default::default());
+        let cluster = Rc::new(Cluster {
+            id,
+            settings,
+            repository,
+            log,
+            term,
+            witness,
+            history,
+            members,
+            is_idle,
+        });
+        (0..cluster.members.len()).for_each(|number| cluster.spawn(number));
+        cluster.elect();
+        cluster
+    }
+
+    pub(crate) fn stop(&self) {
+        self.members.iter().for_each(|member| drop(member.process.take()));
+    }
+
+    /// Kills a member's process, and starts it from what its store has persisted.
+    pub(crate) fn restart(self: &Rc<Self>, number: usize) {
+        let member = &self.members[number];
+        drop((member.process.take(), member.store.take()));
+        member.disk.kill_process();
+        let store = open_store(&member.disk);
+        member.applied.set(store.durable_index());
+        member.store.replace(Some(store));
+        self.spawn(number);
+        if member.leads_in.take() == Some(self.term.get()) {
+            self.elect();
+        }
+    }
+
+    /// Makes any member the leader of a new term.
+    pub(crate) fn elect(&self) {
+        let number = between((1, self.members.len() as u64));
+        let leader = &self.members[number as usize - 1];
+        self.term.set(self.term.get() + 1);
+        tracing::info!(
+            "m{number} of {:x} leads after index {}",
+            self.id,
+            self.witness.applied.get()
+        );
+        self.append(None);
+        self.apply(leader);
+        leader.leads_in.set(Some(self.term.get()));
+    }
+
+    pub(crate) fn leader(&self) -> &Member {
+        self.members.iter().find(|member| self.leads(member)).expect("an election takes no time")
+    }
+
+    pub(crate) fn lineage(&self) -> Lineage {
+        Lineage::decode(&self.witness.reader().read().lineage())
+    }
+
+    fn leads(&self, member: &Member) -> bool {
+        member.leads_in.get() == Some(self.term.get())
+    }
+
+    fn spawn(self: &Rc<Self>, number: usize) {
+        let (scope, status) = (Scope::on(number as u64 + 1), Rc::<BackupStatus>::default());
+        self.members[number].status.replace(Rc::clone(&status));
+        let cluster = Rc::clone(self);
+        scope.spawn(async move {
+            let member = Seat(&cluster, &cluster.members[number]);
+            let (settings, repository) = (cluster.settings.clone(), cluster.repository.clone());
+            let (subject, runtime, status) = (member, SimClock, &*status);
+            let schedule = Schedule { member, subject, runtime, settings, repository, status };
+            join(schedule.run(), cluster.work(member.1)).await;
+        });
+        self.members[number].process.replace(Some(scope));
+    }
+
+    /// Takes the clients' writes, applies entries, and lets the engine commit and compact.
+    async fn work(&self, member: &Member) {
+        loop {
+            sleep_between(PAUSE_US).await;
+            if self.leads(member) && !self.is_idle.get() {
+                self.append(Some(encode(&self.any_command())));
+            }
+            if self.leads(member) || one_in(4) {
+                self.apply(member);
+            }
+            for _ in 0..between((0, 12)) {
+                member
+                    .with_store(|store| store.engine_step(now_us() / 1000))
+                    .expect("the disk works");
+            }
+        }
+    }
+
+    fn any_command(&self) -> Command {
+        let key = || Bytes::from(format!("{:x}", between((1, KEYS))));
+        let (id, role) = (between((1, LEASES)).cast_signed(), format!("{}", between((1, 3))));
+        match between((0, 19)) {
+            0 | 1 => {
+                Command::Lease(LeaseCommand::Grant { id, ttl: between((1, 99)).cast_signed() })
+            }
+            2 => Command::Lease(LeaseCommand::Revoke { id }),
+            3 if one_in(2) => Command::Auth(AuthCommand::RoleDelete { role }),
+            3 => Command::Auth(AuthCommand::RoleAdd { role }),
+            4 => {
+                let revision = self.witness.reader().read().revision() - id + 1;
+                Command::Compact { revision, physical: false }
+            }
+            5..9 => {
+                let range_end = if one_in(3) { key() } else { Bytes::new() };
+                Command::DeleteRange(DeleteRangeRequest { key: key(), range_end, prev_kv: false })
+            }
+            _ => {
+                let value = format!("{:x}", random()).repeat(if one_in(4) { 20 } else { 1 }).into();
+                let lease = if one_in(3) { id } else { 0 };
+                Command::Put(PutRequest { key: key(), value, lease, ..PutRequest::default() })
+            }
+        }
+    }
+
+    fn append(&self, command: Option<Bytes>) {
+        self.log.borrow_mut().push(command);
+        self.apply(&self.witness);
+        self.history.borrow_mut().push((now_us(), Contents::of(&self.witness.reader())));
+    }
+
+    /// Lets a member apply the whole log.
+    fn apply(&self, member: &Member) {
+        member.leads_in.set(member.leads_in.get().filter(|_| self.leads(member)));
+        let (log, applied) = (self.log.borrow(), member.applied.get());
+        for (command, index) in log[applied as usize - 1..].iter().zip(applied + 1..) {
+            member.applied.set(index);
+            member.with_store(|store| {
+                let version = COMMAND_VERSION;
+                let entry =
+                    |payload| CommittedCommand { index, term: 1, time_ms: 0, version, payload };
+                store.apply(command.as_deref().map(entry)).expect("the command is known");
+                store.end_batch(index, Bytes::new());
+                store.log_durable(index);
+            });
+        }
+    }
+}
+
+/// A member, as its schedule sees it.
+#[derive(Clone, Copy)]
+struct Seat<'a>(&'a Cluster, &'a Member);
+
+impl Consensus for Seat<'_> {
+    fn cluster_id(&self) -> u64 {
+        self.0.id
+    }
+
+    fn leading_term(&self) -> Option<u64> {
+        self.1.leads_in.get()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        unix_ms(now_us()).saturating_add_signed(self.1.skew_ms.get())
+    }
+
+    async fn catch_up(&self) -> io::Result<()> {
+        self.0.apply(self.1);
+        sleep_between(ROUND_TRIP_US).await;
+        Ok(())
+    }
+
+    async fn commit(&self, (command, _): (BytesMut, u16), term: u64) -> io::Result<()> {
+        // A successor may commit the entry without the proposer's knowledge.
+        for command in [Some(command.freeze()), None] {
+            sleep_between(ROUND_TRIP_US).await;
+            if self.0.term.get() != term {
+                return Err(io::Error::other("the leader has changed"));
+            }
+            command.into_iter().for_each(|command| self.0.append(Some(command)));
+        }
+        self.0.apply(self.1);
+        Ok(())
+    }
+}
+
+impl Subject for Seat<'_> {
+    type State = StoreState;
+
+    fn index(&self) -> u64 {
+        self.1.applied.get()
+    }
+
+    fn lineage(&self) -> Bytes {
+        self.1.reader().read().lineage()
+    }
+
+    fn lineage_command(&self, lineage: String) -> (BytesMut, u16) {
+        (encode(&Command::Lineage(lineage.into())).into(), COMMAND_VERSION)
+    }
+
+    async fn export(&self) -> io::Result<StoreState> {
+        let state = self.1.reader().export().map_err(io::Error::other)?;
+        let exported = Exported { state, term: 1, members: Vec::new(), removed: Vec::new() };
+        Ok(StoreState::new(exported, Box::new(|| Ok(()))))
+    }
+}
