@@ -17,6 +17,9 @@ storage:
   size: 10Gi
   # The default class if it is empty. Every write waits for a sync, so choose SSDs.
   className: ""
+  # false keeps the data on the node, for as long as the pod lives. That needs backup.continuous
+  # and restore.from; read 'Without network volumes' in the guide first.
+  persistent: true
 
 # A member sizes its caches by its memory limit, or by the node's memory if it has none.
 resources:
@@ -53,6 +56,8 @@ backup:
   # Such as s3://BUCKET/PATH/, or /backups with `volumeClaim`. No backups if it is empty.
   url: ""
   interval: 1h
+  # Uploads the changes between full backups too, every five seconds.
+  continuous: false
   # How many of the newest backups stay, and for how many days the last one of each day does.
   keep: 24
   keepDaily: 7
@@ -72,6 +77,8 @@ restore:
   # The backup from which the cluster starts if all members are empty. Of a URL that ends in /, it
   # takes the newest, so the value of backup.url lets the cluster survive the loss of all volumes.
   from: ""
+  # A revision or a time in that folder, such as 2027-01-31T10:41:00Z. Remove it afterwards.
+  to: ""
 
 standby:
   # Makes the cluster a standby for `jangada migrate`. restore.from names the source's snapshot.
@@ -82,7 +89,8 @@ standby:
   sourceSecret: ""
 
 spread:
-  # DoNotSchedule, ScheduleAnyway, or none. With DoNotSchedule, pods need nodes with that label.
+  # DoNotSchedule, ScheduleAnyway, or none. With DoNotSchedule, pods need nodes with that label,
+  # and no two members share a node.
   nodes: DoNotSchedule
   zones: ScheduleAnyway
 
@@ -125,3 +133,6 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 extraEnv: []
+# For the members, such as a ConfigMap with the authority that AWS_CA_BUNDLE names.
+extraVolumes: []
+extraVolumeMounts: []

@@ -23,6 +23,10 @@ tests:
       - {series: 'jangada_backup_age_seconds{job="jangada"}', values: 0+60x60}
       - {series: 'jangada_backup_interval_seconds{job="jangada"}', values: 600x60}
       - {series: 'jangada_backup_failures_total{job="jangada"}', values: 0+1x60}
+      - {series: 'jangada_backup_lag_seconds{job="jangada"}', values: 0+60x60}
+      - {series: 'jangada_backup_continuous_interval_seconds{job="jangada"}', values: 5x60}
+      - {series: 'jangada_backup_other_lines{job="jangada"}', values: 1x60}
+      - {series: 'jangada_backup_wrong_folder{job="jangada"}', values: 1x60}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -32,6 +36,9 @@ tests:
           - {labels: '{alertname="JangadaMemberWithoutLeader"}', value: 1}
           - {labels: '{alertname="JangadaBackupOverdue"}', value: 1}
           - {labels: '{alertname="JangadaBackupsFail"}', value: 1}
+          - {labels: '{alertname="JangadaBackupLags"}', value: 1}
+          - {labels: '{alertname="JangadaBackupFolderShared"}', value: 1}
+          - {labels: '{alertname="JangadaBackupFolderWrong"}', value: 1}
 
   - name: a cluster is founded, and meets another
     interval: 1m

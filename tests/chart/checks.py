@@ -28,7 +28,7 @@ def setUpModule():
 
 def backups(url):
     listed = json.loads(sh(f"jangada snapshot list {url} --output json"))
-    return [backup for backup in listed if backup["verified"]]
+    return [backup for backup in listed if backup["state"] != "incomplete"]
 
 
 def metrics(address):
@@ -60,6 +60,7 @@ class Files(unittest.TestCase):
             ("replica=5", "replica"),
             ("tls.mode=off", "certManager"),
             ("backup.url=/var/backups", "backup.volumeClaim"),
+            ("storage.persistent=false", "backup.continuous"),
             ("standby.enabled=true", "restore.from"),
             ("flags.force-new-cluster=true", "force-new-cluster-on"),
             ("compaction.mode=revision", "a number of revisions"),
@@ -223,6 +224,7 @@ class Chart(unittest.TestCase):
 
     @contextlib.contextmanager
     def installed(self, name, **values):
+        values["spread"] = {"nodes": "ScheduleAnyway"}
         try:
             yield Release(name, resources={"requests": {"cpu": "10m"}}, **values)
         except BaseException:
@@ -288,6 +290,25 @@ class Chart(unittest.TestCase):
             self.assertGreater(new["revision"], 1000 * last["revision"])
             self.assertIn("true", sh("kubectl exec jangada-0 -- jangada auth status"))
             print(f"all {len(saved)} writes of the last backup are back", end=" ", file=sys.stderr)
+
+    def test_without_volumes_the_cluster_outlasts_one_pod_and_all(self):
+        url = f"{S3.URL}/fleeting/"
+        values = {
+            "storage": {"persistent": False},
+            "backup": {"url": url, "continuous": True, "credentialsSecret": "s3"},
+            "restore": {"from": url},
+            "extraVolumes": [{"name": "extra", "secret": {"secretName": "key"}}],
+            "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],
+            "flags": {"backup-key-file": "/extra/key.txt"},
+        }
+        with self.installed("jangada-fleeting", **values) as release:
+            release.settled(3)
+            for pods in ("1", "012"):
+                put = json.loads(until(lambda: sh(f"{release.jangada} put kept/{pods} 1 -o json")))
+                until(lambda: put["header"]["revision"] <= backups(url)[-1]["last_revision"])
+                sh("kubectl delete pod " + " ".join(f"jangada-fleeting-{pod}" for pod in pods))
+                release.settled(3)
+            self.assertEqual(release.keys("kept/"), {"kept/1", "kept/012"})
 
     def check_metrics(self):
         """The alerts and the dashboard name no metric that a member lacks."""

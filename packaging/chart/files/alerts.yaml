@@ -106,6 +106,29 @@ groups:
         annotations:
           summary: The members of {{ $labels.job }} cannot use the location of their backups.
           description: Check --backup-url, the credentials and the free space.
+      - alert: JangadaBackupLags
+        expr: >-
+          max by (namespace, job) (jangada_backup_lag_seconds{job="jangada"}
+          - jangada_backup_continuous_interval_seconds{job="jangada"}) > 60
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A restore of {{ $labels.job }} would lose more than a minute."
+          description: The bucket is slow or fails. The leader's log says why.
+      - alert: JangadaBackupFolderShared
+        expr: max by (namespace, job) (jangada_backup_other_lines{job="jangada"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Another cluster has backups in the folder of {{ $labels.job }}."
+          description: A restore would wait. Give that cluster its own folder, and move its backups.
+      - alert: JangadaBackupFolderWrong
+        expr: jangada_backup_wrong_folder{job="jangada"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not find its cluster's newest backup."
+          description: Its share is not mounted, or the bucket is another or was emptied.
       - alert: JangadaSecondCluster
         expr: jangada_other_clusters_seen{job="jangada"} > 0
         labels: {severity: critical}

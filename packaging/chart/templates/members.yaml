@@ -11,6 +11,12 @@
 {{- if and .Values.standby.enabled (not .Values.restore.from) }}
 {{- fail "a standby starts from a snapshot of its source; name that in restore.from" }}
 {{- end }}
+{{- if and .Values.backup.continuous (not .Values.backup.url) }}
+{{- fail "continuous backups need backup.url" }}
+{{- end }}
+{{- if not (or .Values.storage.persistent (and .Values.backup.continuous .Values.restore.from)) }}
+{{- fail "without persistent volumes, the data goes with the pods; set backup.continuous, and the value of backup.url in restore.from" }}
+{{- end }}
 {{- if hasKey .Values.flags "force-new-cluster" }}
 {{- fail "every pod would force a cluster of its own; name the survivor in flags.force-new-cluster-on" }}
 {{- end }}
@@ -66,6 +72,7 @@
 {{- if .url }}
 {{- $_ := merge $flags (dict "backup-url" .url "backup-interval" .interval "backup-keep" .keep) }}
 {{- $_ = set $flags "backup-keep-daily" .keepDaily }}
+{{- $_ = set $flags "backup-continuous" .continuous }}
 {{- end }}
 {{- if and .keySecret (or .url $.Values.restore.from) }}
 {{- $_ := set $secrets "backup" .keySecret }}
@@ -75,6 +82,9 @@
 {{- with .Values.restore.from }}
 {{- $_ := set $flags "restore-from" . }}
 {{- $_ = set $flags "restore-standby" $.Values.standby.enabled }}
+{{- end }}
+{{- with .Values.restore.to }}
+{{- $_ := set $flags "restore-to" . }}
 {{- end }}
 {{- if .Values.neverStartEmpty }}
 {{- $_ := set $flags "never-start-empty" true }}
@@ -129,6 +139,11 @@ spec:
         - topologyKey: {{ $key }}
           maxSkew: 1
           whenUnsatisfiable: {{ $rule }}
+          {{- /* Otherwise fewer nodes than members would count as an even spread. The number is
+                 the most replicas, so that a change of the size restarts no pod. */}}
+          {{- if and (eq $rule "DoNotSchedule") (hasSuffix "hostname" $key) }}
+          minDomains: 9
+          {{- end }}
           nodeTaintsPolicy: Honor
           labelSelector:
             matchLabels:
@@ -185,6 +200,9 @@ spec:
             {{- if .Values.backup.volumeClaim }}
             - {name: backups, mountPath: /backups}
             {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
         - {name: members, configMap: {name: {{ $name }}-members}}
@@ -194,6 +212,12 @@ spec:
         {{- with .Values.backup.volumeClaim }}
         - {name: backups, persistentVolumeClaim: {claimName: {{ . }}}}
         {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
+  {{- if not .Values.storage.persistent }}
+        - {name: data, emptyDir: {}}
+  {{- else }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
@@ -206,6 +230,7 @@ spec:
         {{- end }}
         resources:
           requests: {storage: {{ .Values.storage.size }}}
+  {{- end }}
 {{- if and .Values.disruptionBudget.enabled (gt (int .Values.replicas) 2) }}
 ---
 apiVersion: policy/v1
