@@ -55,6 +55,7 @@ jobs:
           - simulation_sharded
           - simulation_zookeeper
           - simulation_consul
+          - simulation_backups
           - model
           - mutants
           - recordings
@@ -71,6 +72,7 @@ jobs:
           - eetcd
           - resty_etcd
           - consul
+          - object_store
           - zookeeper_compare
           - zookeeper_move
           - zookeeper_jobs
