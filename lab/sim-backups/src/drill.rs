@@ -88,9 +88,9 @@ impl Drill<'_> {
         let (Some(covered), history) = (covered, cluster.history.borrow()) else { return };
         let due = history.partition_point(|(at_us, _)| u128::from(*at_us) < covered.as_micros());
         let is_fresh = restored.as_ref().is_ok_and(|Fetched { place, .. }| {
-            let index = place.index as usize;
-            place.series.cluster == cluster.id
-                && (index >= due || history[index - 1].1 == history[due - 1].1)
+            // A later state may equal an earlier one, such as after a lease has come and gone.
+            let is_same = |(_, it): &(_, Contents)| *it == history[place.index as usize - 1].1;
+            place.series.cluster == cluster.id && history[due.max(1) - 1..].iter().any(is_same)
         });
         self.judge.require(is_fresh, "a restore loses no more than the reported lag", || {
             let taken = restored.as_ref().map(|it| it.plan.to_string());

@@ -239,12 +239,6 @@ impl Operator {
     fn heed_errors(&self) {
         for machine in 1..=self.size {
             let Some(error) = self.world.at(machine, |it| it.seat.error.take()) else { continue };
-            // Damaged files do not keep a server from joining a cluster that has its tree.
-            if self.world.at(machine, |server| server.volume.data.is_some())
-                && self.damaged.contains(&machine)
-            {
-                continue;
-            }
             let (what, has_cause) = match error {
                 RunError::Import(ImportError::Newer { .. }) => {
                     ("gives newer files up", !self.has_intact_majority())

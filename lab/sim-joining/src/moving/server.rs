@@ -97,7 +97,8 @@ impl Server {
         let (identity, tree) =
             arrive(&self.base.servers, &self.file, &self.files, holdings).await?;
         process.create(Data::new(identity.admission.members.clone(), Some(identity.terms.clone())));
-        self.seat(|seat| seat.identity = Some(identity.clone()));
+        // Damaged files do not keep a server from joining a cluster that has its tree.
+        self.seat(|seat| (seat.identity, seat.error) = (Some(identity.clone()), None));
         Ok((identity, tree))
     }
 
