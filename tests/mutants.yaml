@@ -358,7 +358,7 @@ mutants:
   find: >-
     jangada sim --seed 0 --seeds 1000 --world zookeeper --clients 1
     --faults members-changed=0.06,address-changed=0.02
-  prints: a connected majority has a leader
+  prints: all pending work finishes
   edits:
   - file: crates/net/src/transport/peer_table.rs
     before: (has_known_key || row.known.incarnation().is_some())
