@@ -38,3 +38,10 @@ pub async fn enforce(api: &impl MemberApi, cost: u64) -> Result<Result<(), KvErr
         api.propose(Command::Alarm { action: AlarmAction::Activate, member, kind }).await?;
     Ok(raised.result.and(Err(KvError::NoSpace)))
 }
+
+/// Whether `cost` more bytes fit into the quota and `reserve_bytes` above it. A front asks this
+/// before it proposes a [`Command::Reserved`].
+pub fn fits_reserve(api: &impl MemberApi, cost: u64, reserve_bytes: u64) -> bool {
+    let beyond = || (api.store().read().size_in_use() + cost).saturating_sub(reserve_bytes);
+    cost == 0 || api.quota().is_none_or(|quota| beyond() < quota)
+}

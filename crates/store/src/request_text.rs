@@ -39,7 +39,9 @@ pub fn of_command(command: &Command) -> String {
         Command::Auth(_) => text.push_str("auth"),
         Command::Lineage(_) => text.push_str("backup_lineage"),
         Command::Standby(_) => text.push_str("standby"),
-        Command::Authenticated(_, command) => return of_command(command),
+        Command::Reserved(command) | Command::Authenticated(_, command) => {
+            return of_command(command);
+        }
     }
     shortened(text)
 }

@@ -147,6 +147,7 @@ impl Action {
             Command::BumpRevision(_)
             | Command::Member(_)
             | Command::RemoveMemberAttributes(_)
+            | Command::Reserved(_)
             | Command::Lineage(_) => {
                 return None;
             }

@@ -126,6 +126,7 @@ impl AccessControl<'_> {
                 auth_info.map_or(Ok(()), |auth_info| self.permit(auth_info, Access::Root))
             }
             Command::Member(_) | Command::RemoveMemberAttributes(_) | Command::Lineage(_) => Ok(()),
+            Command::Reserved(command) => self.permit_command(auth_info, command),
             Command::Authenticated(..) => {
                 unreachable!("command: a request header holds no request header")
             }

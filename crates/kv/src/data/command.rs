@@ -65,6 +65,9 @@ pub enum Command {
     Auth(AuthCommand),
     /// Changes a standby.
     Standby(StandbyCommand),
+    /// A transaction or a change of leases that may use the reserve above the quota, and so is
+    /// applied in spite of the alarm NOSPACE. No request of etcd's API leads to it.
+    Reserved(Box<Command>),
     /// A command with its caller. Cannot be nested.
     Authenticated(AuthInfo, Box<Command>),
 }
@@ -184,6 +187,7 @@ const TAG_RANGE: u8 = 7;
 const TAG_REMOVE_MEMBER_ATTRIBUTES: u8 = 8;
 const TAG_BUMP_REVISION: u8 = 9;
 const TAG_LINEAGE: u8 = 10;
+const TAG_RESERVED: u8 = 11;
 
 impl PutFlags {
     /// [`PutRequest::prev_kv`].
@@ -283,6 +287,12 @@ impl Command {
             Command::Member(member) => {
                 buffer.put_u8(TAG_MEMBER);
                 member_body(buffer, member);
+            }
+            Command::Reserved(command) => {
+                let is_valid = matches!(**command, Command::Txn(_) | Command::Lease(_));
+                assert!(is_valid, "only transactions and leases use the reserve");
+                buffer.put_u8(TAG_RESERVED);
+                command.encode_into(buffer);
             }
             Command::Lineage(lineage) => {
                 buffer.put_u8(TAG_LINEAGE);
@@ -622,6 +632,11 @@ impl<'a, F: Fn(&'a [u8]) -> Bytes> Reader<'a, F> {
                 kind: AlarmKind::of(self.byte()?)?,
             },
             TAG_MEMBER => Command::Member(self.member()?),
+            TAG_RESERVED => Command::Reserved(Box::new(match self.byte()? {
+                TAG_TXN => Command::Txn(self.txn(1)?),
+                tag if LEASE_TAGS.contains(&tag) => Command::Lease(decode_lease(tag, &mut self)?),
+                other => return Err(DecodeError::Tag(other)),
+            })),
             TAG_LINEAGE => Command::Lineage(self.field()?),
             TAG_REMOVE_MEMBER_ATTRIBUTES => Command::RemoveMemberAttributes(self.unsigned()?),
             tag if LEASE_TAGS.contains(&tag) => Command::Lease(decode_lease(tag, &mut self)?),

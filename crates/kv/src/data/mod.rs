@@ -4,6 +4,7 @@ pub(crate) mod api;
 pub(crate) mod auth;
 pub(crate) mod command;
 pub(crate) mod deferred;
+pub(crate) mod deletions;
 pub(crate) mod interval;
 pub(crate) mod lease;
 pub(crate) mod quota;

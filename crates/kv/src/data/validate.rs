@@ -96,7 +96,7 @@ pub fn cost(command: &Command) -> u64 {
         Command::Lease(LeaseCommand::Grant { .. }) => LEASE_BYTES,
         Command::Standby(StandbyCommand::Replay { revisions, .. }) => replay_cost(revisions),
         Command::Lease(_) | Command::Standby(_) => 0,
-        Command::Authenticated(_, command) => cost(command),
+        Command::Reserved(command) | Command::Authenticated(_, command) => cost(command),
     }
 }
 

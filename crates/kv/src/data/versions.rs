@@ -32,6 +32,7 @@ impl Command {
             | Command::Alarm { .. }
             | Command::Member(_)
             | Command::RemoveMemberAttributes(_)
+            | Command::Reserved(_)
             | Command::Lineage(_)
             | Command::Lease(_)
             | Command::Auth(_)

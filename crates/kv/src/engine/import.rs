@@ -17,6 +17,7 @@ use super::value_log::{ValueLog, ValueLogOptions};
 use super::{Engine, EngineError, Meta, Storage, Table, Transaction};
 use crate::auth::Auth;
 use crate::data::command::Alarm;
+use crate::data::deletions::Deletions;
 use crate::data::lease::{LEASE_TTL_MAX, Lease, LeaseUid};
 use crate::data::row::{Revision, RowKey, decode_message, seal};
 
@@ -219,6 +220,7 @@ impl Import {
             leases: leases.into_values().collect(),
             auth: rest.auth,
             lineage: rest.lineage,
+            deletions: Deletions::default().unknown_until(revision),
             alarms: Vec::from_iter(rest.standby.then_some(Alarm::standby(1))),
             ..Meta::default()
         };

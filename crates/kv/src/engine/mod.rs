@@ -28,6 +28,7 @@ use redb::StorageBackend;
 
 use crate::auth::{Auth, AuthRow};
 use crate::data::command::{Alarm, MemberAttributes};
+use crate::data::deletions::Deletions;
 use crate::data::lease::Lease;
 use crate::data::row::{Revision, RowError, RowKey};
 use crate::index::key_index::Content;
@@ -66,6 +67,8 @@ pub(crate) struct Meta {
     pub(crate) key_hash: u64,
     /// What the cluster remembers of its backups.
     pub(crate) lineage: Bytes,
+    /// Where keys were deleted.
+    pub(crate) deletions: Deletions,
     /// The last requested compaction.
     pub(crate) compact_scheduled: Option<i64>,
     /// The last compaction whose rows are all removed.

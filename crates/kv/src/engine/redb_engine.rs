@@ -33,6 +33,7 @@ use super::{
 };
 use crate::auth::{Auth, AuthRow};
 use crate::data::command::{Alarm, AlarmKind, MemberAttributes, decode_member, member_body};
+use crate::data::deletions::Deletions;
 use crate::data::lease::{Lease, LeaseUid};
 use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, checksum, decode_message, unseal};
 use crate::index::key_index::Content;
@@ -70,6 +71,7 @@ const META_RECORD: &str = "record";
 const META_REVISION: &str = "revision";
 const META_KEY_HASH: &str = "key_hash";
 const META_LINEAGE: &str = "lineage";
+const META_DELETIONS: &str = "deletions";
 const META_SCHEDULED: &str = "scheduled_compact_revision";
 const META_FINISHED: &str = "finished_compact_revision";
 const META_ROWS: &str = "rows";
@@ -528,6 +530,9 @@ impl Snapshot for RedbSnapshot {
             let record =
                 record.ok_or_else(|| EngineError::Meta("no record is noted".to_owned()))?;
             let lineage = table.get(META_LINEAGE).map_err(storage_error)?;
+            let revision = required(META_REVISION)? as i64;
+            let deletions = table.get(META_DELETIONS).map_err(storage_error)?;
+            let deletions = deletions.and_then(|stored| Deletions::decode(stored.value()));
             let commits = required(META_COMMITS)?;
             let stored = table.get(META_CHECKPOINT).map_err(storage_error)?;
             let (checkpoint, row_bytes) = stored
@@ -539,7 +544,8 @@ impl Snapshot for RedbSnapshot {
                 row_bytes: row_bytes.unwrap_or_default(),
                 applied,
                 record: Bytes::copy_from_slice(record.value()),
-                revision: required(META_REVISION)? as i64,
+                revision,
+                deletions: deletions.unwrap_or(Deletions::default().unknown_until(revision)),
                 key_hash: number(&table, META_KEY_HASH)?.unwrap_or(0),
                 lineage: lineage.map_or(Bytes::new(), |it| Bytes::copy_from_slice(it.value())),
                 compact_scheduled: number(&table, META_SCHEDULED)?.map(|number| number as i64),
@@ -792,6 +798,7 @@ impl Transaction for RedbTransaction {
             insert(&mut table, META_REVISION, &meta.revision.to_le_bytes())?;
             insert(&mut table, META_KEY_HASH, &meta.key_hash.to_le_bytes())?;
             insert(&mut table, META_LINEAGE, &meta.lineage)?;
+            insert(&mut table, META_DELETIONS, &meta.deletions.encode())?;
             insert(&mut table, META_ROWS, &meta.stats.rows.to_le_bytes())?;
             insert(&mut table, META_ROWS_SUM, &meta.stats.sum.to_le_bytes())?;
             let checkpoint =

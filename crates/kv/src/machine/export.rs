@@ -97,6 +97,7 @@ impl ReadHandle {
                 let meta = Meta {
                     revision: store.revision(),
                     key_hash: store.key_hash,
+                    deletions: store.deletions.clone(),
                     lineage: store.lineage.clone(),
                     compact_scheduled: compacted,
                     members: guard.members(),
@@ -122,6 +123,7 @@ fn advance(meta: &mut Meta, batches: &[Arc<Batch>]) {
     let Some(last) = batches.last() else { return };
     (meta.applied, meta.record, meta.revision) = (last.applied, last.record.clone(), last.revision);
     meta.key_hash = last.key_hash;
+    meta.deletions = last.deletions.clone();
     let mut members: BTreeMap<u64, MemberAttributes> = BTreeMap::new();
     let mut leases: BTreeMap<i64, Lease> = BTreeMap::new();
     let mut alarms: BTreeSet<Alarm> = BTreeSet::new();

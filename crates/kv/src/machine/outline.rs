@@ -46,11 +46,27 @@ impl ReadGuard<'_> {
     /// The newest revision that has put or deleted a key from `start` up to, but not including,
     /// `end`; or `floor`, if that is higher. A higher floor makes the search cheaper.
     ///
-    /// A compaction forgets deletions, so the result is never below the compacted revision. It is
-    /// thus equal on all members, and no change in the range is ever newer.
+    /// Deletions that are compacted are known only roughly, so the result may be too high, up to
+    /// the compacted revision. It never falls, and is equal on all members.
     #[must_use]
     pub fn last_change(&self, start: &[u8], end: &[u8], floor: i64) -> i64 {
         let bounds = (Bound::Included(start), Bound::Excluded(end));
-        self.store().keys().last_change(bounds, floor.max(self.compact_revision()))
+        let (keys, deletions) = (self.store().keys(), &self.store().deletions);
+        let is_one_live_key = || {
+            end.strip_prefix(start) == Some(&[0]) && keys.get(start).is_some_and(KeyIndex::is_live)
+        };
+        let deleted = match self.compact_revision() {
+            compacted if compacted <= floor => floor,
+            compacted if is_one_live_key() => deletions.floor(compacted),
+            compacted => deletions.compacted_in(start, end, compacted),
+        };
+        keys.last_change(bounds, floor.max(deleted))
+    }
+
+    /// A number that changes whenever [`ReadGuard::last_change`] may rise for a range that has not
+    /// changed, as at a compaction.
+    #[must_use]
+    pub fn compaction_generation(&self) -> u64 {
+        self.store().deletions.generation
     }
 }

@@ -58,6 +58,7 @@ impl WriteHandle {
             record: record.clone(),
             revision: store.revision(),
             key_hash: store.key_hash,
+            deletions: store.deletions.clone(),
             lineage: store.lineage.clone(),
             compact_scheduled: compacted,
             compact_finished: compacted

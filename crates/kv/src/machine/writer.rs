@@ -499,6 +499,7 @@ impl EngineWriter {
         self.next.record = batch.record.clone();
         self.next.revision = batch.revision;
         self.next.key_hash = batch.key_hash;
+        self.next.deletions = batch.deletions.clone();
         Ok(())
     }
 

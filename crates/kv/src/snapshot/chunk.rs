@@ -12,6 +12,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::auth::Auth;
 use crate::data::command::{Alarm, AlarmKind, decode_member, member_body};
+use crate::data::deletions::Deletions;
 use crate::data::lease::{Lease, LeaseUid};
 use crate::data::row::{RowKey, decode_message, unseal};
 use crate::engine::Meta;
@@ -174,6 +175,9 @@ pub(crate) fn end(meta: &Meta, after: Option<RowKey>) -> Bytes {
     buffer.put_u64_le(meta.key_hash);
     buffer.put_u32_le(meta.lineage.len() as u32);
     buffer.put_slice(&meta.lineage);
+    let deletions = meta.deletions.encode();
+    buffer.put_u32_le(deletions.len() as u32);
+    buffer.put_slice(&deletions);
     buffer.put_u32_le(meta.members.len() as u32);
     for member in &meta.members {
         let mut row = BytesMut::new();
@@ -303,6 +307,7 @@ fn decode_end(mut rest: &[u8], state: State) -> Result<Content, ChunkError> {
         revision,
         key_hash: take(&mut rest, 8)?.get_u64_le(),
         lineage: Bytes::copy_from_slice(field(&mut rest)?),
+        deletions: Deletions::decode(field(&mut rest)?).ok_or(ChunkError::Field)?,
         compact_scheduled: state.scheduled,
         compact_finished: state.finished,
         stats: state.stats,

@@ -158,6 +158,16 @@ impl Store {
                 self.check_alarms(if grants { Need::Space } else { Need::Integrity })?;
                 self.apply_lease(changes, command, entry)
             }
+            Command::Reserved(command) => {
+                self.check_alarms(Need::Integrity)?;
+                match *command {
+                    Command::Txn(txn) => {
+                        self.apply_txn(changes, reads, txn).map(CommandResponse::Txn)
+                    }
+                    Command::Lease(command) => self.apply_lease(changes, command, entry),
+                    _ => unreachable!("command: only transactions and leases use the reserve"),
+                }
+            }
             Command::Auth(command) => self.apply_auth(changes, command),
             Command::Standby(command) => self.apply_standby(changes, command, entry.index),
             Command::Authenticated(..) => {

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use super::copies::CopiedRow;
 use crate::auth::AuthRow;
 use crate::data::command::{Alarm, MemberAttributes};
+use crate::data::deletions::Deletions;
 use crate::data::lease::Lease;
 use crate::data::row::{
     ROW_CRC_BYTES, ROW_KEY_BYTES, Revision, RowKey, RowView, checksum, decode_message,
@@ -64,6 +65,8 @@ pub(crate) struct Batch {
     pub(crate) revision: i64,
     /// Its key hash as of that index.
     pub(crate) key_hash: u64,
+    /// Its summary of deletions as of that index.
+    pub(crate) deletions: Deletions,
     /// The store's revision before the batch.
     pub(crate) since: i64,
     /// The small rows, sealed, one after the other.
@@ -325,6 +328,7 @@ impl Batch {
         self.applied = next.applied;
         self.revision = next.revision;
         self.key_hash = next.key_hash;
+        self.deletions = std::mem::take(&mut next.deletions);
         self.record = std::mem::take(&mut next.record);
     }
 

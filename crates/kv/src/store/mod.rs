@@ -36,6 +36,7 @@ use bytes::Bytes;
 use crate::auth::{AccessControl, Auth, AuthRow};
 use crate::data::command::{Alarm, AlarmKind, MemberAttributes, REVISION_MAX};
 use crate::data::deferred::Pins;
+use crate::data::deletions::Deletions;
 use crate::data::interval::Interval;
 use crate::data::row::{ROW_CRC_BYTES, ROW_KEY_BYTES, Revision, RowView};
 use crate::data::standby::SourceReport;
@@ -89,6 +90,8 @@ pub(crate) struct Store {
     pub(crate) lineage: Bytes,
     /// See [`Export::key_hash`](crate::Export::key_hash).
     pub(crate) key_hash: u64,
+    /// Where keys were deleted.
+    pub(crate) deletions: Deletions,
     /// Where superseded versions and out-of-line values are.
     history: History,
     /// The changes since the last batch was closed.
@@ -169,6 +172,7 @@ impl Store {
             auth: Auth::default(),
             lineage: Bytes::new(),
             key_hash: 0,
+            deletions: Deletions::default(),
             history,
             open: Batch::default(),
             last_closed: FIRST_REVISION,
@@ -430,6 +434,7 @@ impl Store {
     pub(crate) fn delete(&mut self, changes: &mut Changes, interval: Interval<'_>) -> i64 {
         let Some(bounds) = interval.bounds() else { return 0 };
         let (mut deleted, mut key_hash) = (0, self.key_hash);
+        let deletions = &mut self.deletions;
         let Store { keys, cache, uncached_bytes, open, history, bytes, leases, interest, .. } =
             self;
         keys.for_each(bounds, |record| {
@@ -451,6 +456,7 @@ impl Store {
                 leases.detach(record.key(), lease);
             }
             deleted += 1;
+            deletions.record(record.key(), version_id.revision.main);
             key_hash ^= was.revision.key_hash();
             let Some(before) = before else { return };
             history.keep(was.revision, &before);
@@ -470,6 +476,7 @@ impl Store {
         assert!(revision <= self.revision, "store invariant 2");
         self.hashes.compacted(Unhashed { revision, before: self.compact_revision });
         self.compact_revision = revision;
+        self.deletions.compact(revision);
         self.pins.overtake();
         self.open.metadata_changes.push(MetadataChange::Compacted(revision));
     }
@@ -480,6 +487,7 @@ impl Store {
         let revision = self.revision.saturating_add_unsigned(amount).min(REVISION_MAX);
         if self.revision < revision && self.standby_epoch().is_none() {
             self.revision = revision;
+            self.deletions = self.deletions.unknown_until(revision);
             self.compact_to(revision);
         }
     }
@@ -522,6 +530,7 @@ impl Store {
         self.open.applied = applied;
         self.open.record = record;
         self.open.key_hash = self.key_hash;
+        self.open.deletions = self.deletions.clone();
         self.open.revision = self.revision;
         self.open.since = std::mem::replace(&mut self.last_closed, self.revision);
         // A batch that the writer or a reader holds must not change any more.
@@ -686,6 +695,7 @@ impl Store {
         }
         self.auth = meta.auth.clone();
         (self.lineage, self.key_hash) = (meta.lineage.clone(), meta.key_hash);
+        self.deletions = meta.deletions.clone();
         Ok(())
     }
 }

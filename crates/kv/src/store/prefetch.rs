@@ -118,6 +118,7 @@ impl Store {
             let room = PREDICTED_ROWS_MAX - rows.len();
             rows.extend(self.cold_rows_in(key, range_end).take(room));
         };
+        let command = if let Command::Reserved(command) = command { command } else { command };
         match command {
             Command::Put(put) => ValueRead::of_put(put).into_iter().for_each(add),
             Command::Txn(txn) => match ValueReads::of(txn) {

@@ -137,6 +137,9 @@ fn command() -> impl Strategy<Value = Command> {
         }),
         any::<Vec<u8>>().prop_map(|lineage| Command::Lineage(lineage.into())),
         any::<u64>().prop_map(Command::RemoveMemberAttributes),
+        any::<(i64, i64)>().prop_map(|(id, ttl)| {
+            Command::Reserved(Command::Lease(jangada_kv::LeaseCommand::Grant { id, ttl }).into())
+        }),
         any::<u64>().prop_map(Command::BumpRevision),
         lease().prop_map(Command::Lease),
         standby().prop_map(Command::Standby),

@@ -169,6 +169,8 @@ impl StateMachine for KvMachine {
         match command {
             Command::Put(_) | Command::Lease(LeaseCommand::Grant { .. }) => false,
             Command::Standby(StandbyCommand::Replay { .. }) => false,
+            // The reserve is part of the quota, and not of the disk or the memory.
+            Command::Reserved(command) => jangada_kv::cost(&command) == 0,
             Command::Txn(transaction) => !contains_put(&transaction),
             _ => true,
         }
