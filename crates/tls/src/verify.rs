@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -127,8 +127,11 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
-/// Accepts any server that has the key of its certificate, as etcd does for certificates that
-/// members create themselves. This protects from eavesdropping, but not from a man in the middle.
+/// Accepts any server, as etcd does for certificates that members create themselves. This protects
+/// from eavesdropping, but not from a man in the middle.
+///
+/// The handshake's signature is not verified either. Anybody can make a certificate, so it would
+/// prove nothing, and verifying it would refuse old certificates and rare kinds of key.
 #[derive(Debug)]
 pub(crate) struct AnyServerVerifier(pub(crate) Arc<CryptoProvider>);
 
@@ -146,25 +149,27 @@ impl ServerCertVerifier for AnyServerVerifier {
 
     fn verify_tls12_signature(
         &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signed, algorithms)
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn verify_tls13_signature(
         &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signed, algorithms)
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        let mut schemes = self.0.signature_verification_algorithms.supported_schemes();
+        let rare = [SignatureScheme::ECDSA_NISTP521_SHA512, SignatureScheme::ED448];
+        schemes.retain(|scheme| !rare.contains(scheme));
+        schemes.extend(rare);
+        schemes
     }
 }
