@@ -244,6 +244,25 @@ fn the_gateway_spreads_connections_over_the_members_that_run() {
 }
 
 #[test]
+fn the_gateway_moves_the_clients_of_a_paused_member() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let address = format!("127.0.0.1:{}", free_port());
+        let line =
+            format!("gateway start --listen-addr {address} --endpoints {}", cluster.endpoints());
+        let mut gateway =
+            Process::start("gateway", jangada(&line), &cluster.home().join("gateway.log"));
+        gateway.logged("ready to proxy").await;
+        let mut first = TcpStream::connect(&address).await.expect("it listens");
+        cluster.process(0).signal(Signal::STOP);
+        assert!(first.read_u8().await.is_err(), "the gateway closes the connection");
+        for _ in 0..3 {
+            Client::new(&format!("http://{address}")).status().await.expect("a member answers");
+        }
+    });
+}
+
+#[test]
 fn etcd_accepts_our_tokens_for_each_family_of_signatures() {
     let Some(etcd) = third_party::etcds().pop() else { return third_party::skip("etcd") };
     let folder = tempfile::tempdir().expect("a temporary folder");

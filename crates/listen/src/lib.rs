@@ -16,6 +16,7 @@ pub mod metered;
 mod rlimit;
 mod server;
 mod shutdown;
+mod upstreams;
 
 pub use accept::{ClientListener, Security, serve_secured, tune_socket};
 pub use front::{Client, Connection, Front, Stopping, Transport};
@@ -28,6 +29,7 @@ pub use memory::memory_limit;
 pub use rlimit::{open_files_limit, raise_open_files_limit};
 pub use server::{Server, client_runtime};
 pub use shutdown::{Ended, NotServing, ShutdownSignal};
+pub use upstreams::{Health, Upstreams};
 
 /// A future that resolves after some time, by a clock that may be that of a simulation.
 pub type Pause = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;

@@ -13,7 +13,9 @@ Example:
   jangada gateway start --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379
 
 Applications connect to one local address, whichever members there are. The
-gateway passes bytes on unchanged, so TLS ends at the members.
+gateway passes bytes on unchanged, so TLS ends at the members. It asks each
+member for /readyz, and moves the clients of one that fails. If the members
+demand a certificate, give it one with --cert and --key.
 
 Each connection takes 16 KiB and two files. Set --max-connections below a
 member's limit, so that one client address cannot take all connections.";
@@ -30,9 +32,9 @@ pub(crate) struct GatewayStart {
     /// Own address
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
     pub(crate) listen_addr: String,
-    /// Time to avoid a failed member
-    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = duration)]
-    pub(crate) retry_delay: Duration,
+    /// etcd's time to avoid a failed member. This gateway asks the member instead.
+    #[arg(long, hide = true, value_parser = duration)]
+    retry_delay: Option<Duration>,
     /// Most connections
     #[arg(long, value_name = "N", default_value = "16384")]
     pub(crate) max_connections: NonZeroUsize,

@@ -57,6 +57,11 @@ impl Tls {
         }
     }
 
+    /// The same options, for any server.
+    pub(crate) fn without_verification(&self) -> Tls {
+        Tls { insecure_skip_tls_verify: true, ..self.clone() }
+    }
+
     /// Sets the name that certificates must have, if there is one.
     pub(crate) fn expect(&mut self, server_name: Option<String>) {
         self.server_name = server_name;

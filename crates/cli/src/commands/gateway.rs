@@ -1,11 +1,12 @@
-//! `jangada gateway start`: a TCP proxy that spreads connections over the members.
+//! `jangada gateway start`: a TCP proxy that spreads connections over the healthy members.
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
-use jangada_listen::{Limiter, Limits};
-use tokio::io::AsyncWriteExt;
+use jangada_listen::{Health, Limiter, Limits, Upstreams};
+use jangada_tls::Dialer;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -24,10 +25,18 @@ const OWN_FILES: u64 = 32;
 /// How long to wait after accept failed for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-struct Member {
-    address: String,
-    /// When the last connection failed, unless one has succeeded since.
-    failed: Mutex<Option<Instant>>,
+/// The pause between two questions to a member.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a member may take to answer. It is left after two failures in a row, so that an
+/// election moves no client.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+struct Members {
+    addresses: Vec<String>,
+    upstreams: Upstreams,
+    /// Only for the question of health, so it accepts any certificate.
+    dialer: Dialer,
 }
 
 pub(crate) fn run(client: &arguments::Client, options: &GatewayStart) -> Result<(), Failure> {
@@ -41,13 +50,15 @@ pub(crate) fn run(client: &arguments::Client, options: &GatewayStart) -> Result<
             options.listen_addr,
             addresses.join(",")
         );
-        let member = |address| Member { address, failed: Mutex::default() };
-        tokio::spawn(accept(
-            listener,
-            addresses.into_iter().map(member).collect(),
-            options.retry_delay,
-            options.max_connections.get(),
-        ));
+        let dialer =
+            client.tls.without_verification().dialer_for(b"http/1.1").map_err(Failure::Failed)?;
+        let count = addresses.len();
+        let members = Arc::new(Members { addresses, upstreams: Upstreams::new(count), dialer });
+        // With one member there is nothing to choose.
+        for member in (0..count).filter(|_| count > 1) {
+            tokio::spawn(Arc::clone(&members).watch(member));
+        }
+        tokio::spawn(accept(listener, members, options.max_connections.get()));
         while !signals.next().await.is_end() {}
         Ok(())
     })
@@ -105,11 +116,11 @@ fn is_local(ip: std::net::IpAddr) -> bool {
 
 /// Accepts connections and assigns them to the members in turn. Each takes two file descriptors, so
 /// the limit of open files may allow fewer connections than `max`.
-async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Duration, max: usize) {
+async fn accept(listener: TcpListener, members: Arc<Members>, max: usize) {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let pairs = files.map_or(usize::MAX, |files| files.saturating_sub(OWN_FILES) as usize / 2);
     let limiter = Limiter::new(&Limits { connections: pairs.clamp(1, max), ..Limits::default() });
-    for first in (0..members.len()).cycle() {
+    for first in (0..members.addresses.len()).cycle() {
         let Ok((mut client, remote)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
@@ -117,10 +128,13 @@ async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Dura
         let Some(slot) = limiter.connect(remote) else { continue };
         let members = Arc::clone(&members);
         let work = async move {
-            let mut member = connect(&members, first, retry_delay).await?;
+            let (number, mut member) = members.connect(first).await?;
             jangada_listen::tune_socket(&client);
             jangada_listen::tune_socket(&member);
-            relay(&mut client, &mut member).await
+            tokio::select! {
+                ended = relay(&mut client, &mut member) => ended,
+                () = members.upstreams.until_left(number) => None,
+            }
         };
         tokio::spawn(async move { slot.hold(work).await });
     }
@@ -148,31 +162,64 @@ async fn relay(client: &mut TcpStream, member: &mut TcpStream) -> Option<()> {
     }
 }
 
-/// Tries all members, from `first` on. Those that have failed recently come last, so a cluster that
-/// returns is reachable at once.
-async fn connect(members: &[Member], first: usize, retry_delay: Duration) -> Option<TcpStream> {
-    let mut order: Vec<&Member> = members.iter().collect();
-    order.rotate_left(first);
-    order.sort_by_cached_key(|member| {
-        let failed = member.failed.lock().expect("nothing panics under the lock");
-        failed.is_some_and(|failed| failed.elapsed() < retry_delay)
-    });
-    for Member { address, failed } in order {
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-        let mut failed = failed.lock().expect("nothing panics under the lock");
-        match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-            Ok(stream) => {
-                if failed.take().is_some() {
-                    tell!("activated endpoint {address}");
-                }
-                return Some(stream);
-            }
-            Err(error) => {
-                if failed.replace(Instant::now()).is_none() {
-                    tell!("deactivated endpoint {address}: {error}");
-                }
+impl Members {
+    /// Tries all members, the healthy ones from `first` on.
+    async fn connect(&self, first: usize) -> Option<(usize, TcpStream)> {
+        for member in self.upstreams.in_order(first) {
+            let connecting = TcpStream::connect(&self.addresses[member]);
+            if let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
+                return Some((member, stream));
             }
         }
+        None
     }
-    None
+
+    async fn watch(self: Arc<Self>, member: usize) {
+        let (address, mut uses_tls, mut last) = (&self.addresses[member], false, Health::Serving);
+        loop {
+            let asked = tokio::time::timeout(CHECK_TIMEOUT, self.ask(address, &mut uses_tls)).await;
+            let health = asked.ok().flatten().unwrap_or(Health::Silent);
+            if std::mem::replace(&mut last, health) != Health::Serving || health == Health::Serving
+            {
+                match (self.upstreams.report(member, health) > Health::Unknown, health) {
+                    (true, Health::Serving) => tell!("activated endpoint {address}"),
+                    (false, Health::Failing) => {
+                        tell!("deactivated endpoint {address}: it is not ready")
+                    }
+                    (false, Health::Silent) => tell!("deactivated endpoint {address}: no response"),
+                    _ => {}
+                }
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Asks a member whether it is ready, and learns whether it needs TLS. One that refuses the
+    /// question, as for the lack of a certificate, has at least shown that it is not paused.
+    async fn ask(&self, address: &str, uses_tls: &mut bool) -> Option<Health> {
+        let connect = async || TcpStream::connect(address).await.ok();
+        let mut status = None;
+        if !std::mem::take(uses_tls) {
+            status = status_of(connect().await?, address).await;
+        }
+        if status.is_none() {
+            let host = address.rsplit_once(':')?.0.trim_matches(['[', ']']);
+            match self.dialer.connect(host, connect().await?).await {
+                Ok(stream) => (status, *uses_tls) = (status_of(stream, address).await, true),
+                // That is an alert. A proxy in front of a dead member only closes the connection.
+                Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {}
+                Err(_) => return None,
+            }
+        }
+        Some(if status == Some(*b"503") { Health::Failing } else { Health::Serving })
+    }
+}
+
+/// Returns the status of `/readyz`, or `None` if the response is not one of HTTP.
+async fn status_of(mut stream: impl AsyncRead + AsyncWrite + Unpin, host: &str) -> Option<[u8; 3]> {
+    let request = format!("GET /readyz HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.ok()?;
+    let mut start = [0; "HTTP/1.1 200".len()];
+    stream.read_exact(&mut start).await.ok()?;
+    start.last_chunk().copied().filter(|_| start.starts_with(b"HTTP/"))
 }
