@@ -7,6 +7,8 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
 use super::{LIMIT, metric, start_one};
+use crate::support::ports::free_port;
+use crate::support::process::Process;
 use crate::support::{run, until};
 
 /// A web server that answers every request with the status line and headers that it is given.
@@ -139,5 +141,50 @@ fn a_leader_without_check_networks_warns_and_fails_no_check() {
         cluster.process(0).logged("it has no --consul-check-networks").await;
         cluster.ready(0).await;
         assert_eq!(consul.get("agent/checks").await["service:a"], check);
+    });
+}
+
+#[test]
+fn the_hung_probes_of_one_service_hold_up_no_other() {
+    run(LIMIT, async {
+        let (cluster, consul) = start_one().await;
+        let silent = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let url = format!("http://{}/", silent.local_addr().expect("it is bound"));
+        let checks = vec![json!({"HTTP": url, "Interval": "1s", "Timeout": "1h"}); 100];
+        for id in 0..16 {
+            let service = json!({"Name": "batch", "ID": id.to_string(), "Checks": checks});
+            consul.put("agent/service/register", service).await;
+        }
+        let begun = async || metric(&cluster, "jangada_consul_probes_total").await;
+        until(async || (begun().await >= 1600).then_some(())).await;
+        consul.register("a", json!({"HTTP": url, "Interval": "1s", "Timeout": "2s"})).await;
+        consul.wait_for_check("a", "critical", "no response").await;
+        assert!(metric(&cluster, "jangada_consul_late_probes_total").await > 0);
+    });
+}
+
+/// `openssl x509 -req` makes a certificate of version 1 before OpenSSL 3.2. Consul 1.7.3 takes it.
+#[test]
+fn a_check_that_skips_verification_takes_an_old_certificate_with_a_rare_key() {
+    run(LIMIT, async {
+        let (cluster, consul) = start_one().await;
+        let address = format!("127.0.0.1:{}", free_port());
+        let script = format!(
+            "openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-521 -nodes -subj /CN=web \
+             -keyout key -out request && openssl x509 -req -in request -signkey key -out old \
+             && exec openssl s_server -www -key key -cert old -accept {address}"
+        );
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", &script]).current_dir(cluster.home());
+        let _server = Process::start("openssl", command, &cluster.home().join("openssl.log"));
+        for (id, skips, status, text) in
+            [("a", true, "passing", "200"), ("b", false, "critical", "")]
+        {
+            let url = format!("https://{address}/");
+            let check =
+                json!({"HTTP": url, "Interval": "1s", "TLSSkipVerify": skips, "Status": "warning"});
+            consul.register(id, check).await;
+            consul.wait_for_check(id, status, text).await;
+        }
     });
 }

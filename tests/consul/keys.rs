@@ -238,7 +238,7 @@ fn wrong_requests_are_explained_and_change_nothing() {
             ("PUT", register, r#"{"Name": "a", "Kind": "connect-proxy"}"#, 501, "service mesh"),
             ("PUT", "agent/check/pass/a", "", 404, "Unknown check ID"),
             ("PUT", "session/create", r#"{"TTL": "1s"}"#, 500, "Invalid Session TTL"),
-            ("GET", "catalog/services?filter=a", "", 501, "filter"),
+            ("GET", "catalog/services?filter=a", "", 400, "expression"),
             ("GET", "query", "", 501, "prepared queries"),
         ] {
             consul.refuses(method, path, body, status, text).await;

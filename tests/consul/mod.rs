@@ -1,5 +1,7 @@
 //! Consul's API, over real processes. `tests/consul-suites` compares it with Consul itself.
 
+mod agent;
+mod catalog;
 mod checks;
 mod costs;
 mod dns;

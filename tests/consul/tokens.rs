@@ -12,10 +12,10 @@ use crate::support::http::Http;
 use crate::support::{run, until, users};
 
 /// The key of the token `secret`.
-const TOKEN_KEY: &str =
+pub(super) const TOKEN_KEY: &str =
     "/consul-tokens/2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
 
-async fn call_etcd(cluster: &Cluster, token: &str, method: &str, request: Value) {
+pub(super) async fn call_etcd(cluster: &Cluster, token: &str, method: &str, request: Value) {
     let mut http = Http::connect(&cluster.members[0].client_url).await;
     let headers = [("authorization", token)];
     let response = http.ask("POST", &format!("/v3/{method}"), &headers, request.to_string()).await;
@@ -23,7 +23,7 @@ async fn call_etcd(cluster: &Cluster, token: &str, method: &str, request: Value)
 }
 
 /// Adds a user with these permissions for prefixes below `/consul/`, which end in a slash.
-async fn add_user(cluster: &Cluster, name: &str, permissions: &[(&str, &str)]) {
+pub(super) async fn add_user(cluster: &Cluster, name: &str, permissions: &[(&str, &str)]) {
     let call = async |method, request| call_etcd(cluster, "", method, request).await;
     call("auth/user/add", json!({"name": name, "options": {"no_password": true}})).await;
     call("auth/role/add", json!({"name": name})).await;

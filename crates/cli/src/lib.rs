@@ -12,6 +12,7 @@
 
 #[macro_use]
 mod output;
+mod agent;
 mod allocator;
 mod arguments;
 mod client;
@@ -109,6 +110,7 @@ fn run_command(
     match &arguments.command {
         Command::Server { flags } => server::run(flags.clone()),
         Command::ZooKeeper(options) => zookeeper::run(options),
+        Command::Agent(flags) => agent::run(client, flags),
         Command::Dev(options) => dev::run(options, program),
         Command::Put(put) => commands::kv::put(client, put),
         Command::Get(get) => commands::kv::get(client, get),

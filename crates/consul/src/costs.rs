@@ -29,6 +29,18 @@ const CLIENT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALH
 /// The name of the client's own node, on which all instances run.
 const NODE: &str = "ip-127-0-0-1";
 
+/// What a read may add to its path. Each filter suits some of the lists.
+const PARAMETERS: [&str; 8] = [
+    "",
+    "",
+    "pretty",
+    "node-meta=0:%25",
+    "tag=%25",
+    "filter=x+in+Checks.ServiceTags",
+    "filter=x+in+ServiceTags",
+    "filter=Node+matches+%22.{900}%22",
+];
+
 enum Request {
     /// A method, a path below `/v1/`, and a body.
     Http(&'static str, String, Bytes),
@@ -238,7 +250,7 @@ fn draw_read(draw: &mut Draw) -> Request {
         "kv/?recurse&",
         "kv/?keys&",
     ]);
-    get(&[path, draw.pick(&["", "", "pretty", "node-meta=0:%25", "tag=%25"])].concat())
+    get(&[path, draw.pick(&PARAMETERS)].concat())
 }
 
 impl Subject for Consul {

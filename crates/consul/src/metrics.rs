@@ -13,6 +13,8 @@ pub struct Metrics {
     pub(crate) renders: Counter,
     pub(crate) conflicts: Counter,
     pub(crate) probes: Counter,
+    pub(crate) late_probes: Counter,
+    pub(crate) overruled_probes: Counter,
     /// The number of blocking queries that are waiting now.
     waiting: AtomicU64,
 }
@@ -42,6 +44,8 @@ impl Expose for Metrics {
             ("renders", "Answers that were computed, and not shared.", &self.renders),
             ("conflicts", "Writes that ran again after a concurrent one.", &self.conflicts),
             ("probes", "HTTP, TCP and gRPC checks that this member has run.", &self.probes),
+            ("late_probes", "Probes that have waited over a second for a turn.", &self.late_probes),
+            ("overruled_probes", "Probes that succeeded only on a peer.", &self.overruled_probes),
         ] {
             exposition.counter(&format!("jangada_consul_{name}_total"), help, counter);
         }

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use jangada_listen::Limiter;
+use jangada_listen::{Front, Limiter};
 use jangada_ops::audit::AuditLog;
 use jangada_store::MemberApi;
 
+use crate::checks::Prober;
 use crate::dns::{self, DnsFront};
 use crate::http::{self, HttpFront};
-use crate::leader;
+use crate::leader::{self, CallLeader, Witnesses};
 use crate::member::{Caller, Member};
 use crate::metrics::Metrics;
 use crate::settings::Settings;
@@ -35,7 +36,10 @@ impl std::fmt::Debug for Resources {
 
 /// Consul's API on one member. Clones share the same state.
 #[derive(Clone, Debug)]
-pub struct Consul<B>(Arc<Member<B>>);
+pub struct Consul<B> {
+    member: Arc<Member<B>>,
+    witnesses: Arc<Witnesses>,
+}
 
 impl<B: MemberApi> Consul<B> {
     /// Creates the front. Besides serving its clients, the caller must run [`Consul::expire`] and
@@ -43,19 +47,20 @@ impl<B: MemberApi> Consul<B> {
     #[must_use]
     pub fn new(api: B, settings: Settings, resources: Resources) -> Consul<B> {
         let Resources { spawn, audit_log, metrics } = resources;
-        Consul(Arc::new(Member::new(api, settings, spawn, audit_log, metrics)))
+        let member = Arc::new(Member::new(api, settings, spawn, audit_log, metrics));
+        Consul { member, witnesses: Arc::default() }
     }
 
     /// Returns the front that serves HTTP connections, within the limits of `limiter`.
     #[must_use]
-    pub fn http(&self, limiter: Limiter) -> HttpFront<B> {
-        HttpFront { member: Arc::clone(&self.0), limiter }
+    pub fn http(&self, limiter: Limiter) -> impl Front + use<B> {
+        HttpFront { server: Arc::clone(&self.member), limiter }
     }
 
     /// Returns the front that serves DNS over TCP, within the limits of `limiter`.
     #[must_use]
-    pub fn dns_over_tcp(&self, limiter: Limiter) -> DnsFront<B> {
-        DnsFront { member: Arc::clone(&self.0), limiter }
+    pub fn dns_over_tcp(&self, limiter: Limiter) -> impl Front + use<B> {
+        DnsFront { server: Arc::clone(&self.member), limiter }
     }
 
     /// Serves DNS over UDP, within the limits of `limiter`, until the future is dropped.
@@ -64,7 +69,7 @@ impl<B: MemberApi> Consul<B> {
         socket: tokio::net::UdpSocket,
         limiter: Limiter,
     ) -> BoxFuture<'static, ()> {
-        Box::pin(async move { dns::serve_udp(&self.0, socket, &limiter).await })
+        Box::pin(async move { dns::serve_udp(&self.member, socket, &limiter).await })
     }
 
     /// Answers one HTTP request from `remote` within the limits of `limiter`, without a connection
@@ -76,20 +81,32 @@ impl<B: MemberApi> Consul<B> {
         limiter: &Limiter,
     ) -> BoxFuture<'static, ::http::Response<Bytes>> {
         let (head, body) = request.into_parts();
-        Box::pin(http::answer(self.0, Caller::new(remote, limiter.share_of(remote)), head, body))
+        Box::pin(http::answer(
+            self.member,
+            Caller::new(remote, limiter.share_of(remote)),
+            head,
+            body,
+        ))
     }
 
     /// While this member leads, ends the sessions and fails the checks whose TTL has run out. On
     /// every member, the future also notices a lasting loss of the leader. The future runs until it
     /// is dropped.
     pub fn expire(self) -> BoxFuture<'static, ()> {
-        Box::pin(async move { leader::expire(&self.0).await })
+        Box::pin(async move { leader::expire(&self.member).await })
     }
 
     /// While this member leads, runs the HTTP, TCP and gRPC checks, and deregisters the instances
-    /// that stay critical. The future runs until it is dropped. It spawns a task for each probed
-    /// check, so it should have a runtime of its own.
-    pub fn probe(self) -> BoxFuture<'static, ()> {
-        Box::pin(leader::probe(self.0))
+    /// that stay critical. Otherwise it repeats the probes that have failed on the leader. The
+    /// future runs until it is dropped, and should have a runtime of its own.
+    pub fn probe(self, prober: Arc<dyn Prober>, call_leader: CallLeader) -> BoxFuture<'static, ()> {
+        Box::pin(leader::probe(self.member, self.witnesses, prober, call_leader))
+    }
+
+    /// Answers a leader call that begins with [`WITNESS_TAG`](crate::WITNESS_TAG). Returns `None`
+    /// if it is malformed.
+    #[must_use]
+    pub fn hear_witness(&self, call: &[u8]) -> Option<Bytes> {
+        self.witnesses.hear(call, self.member.api.now())
     }
 }

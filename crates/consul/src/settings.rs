@@ -23,6 +23,11 @@ pub struct Settings {
     /// The shortest TTL of a session. Clients rely on Consul's minimum of 10 seconds, so only
     /// simulations lower it.
     pub session_ttl_min: Duration,
+    /// The shortest `DeregisterCriticalServiceAfter`: a minute as in Consul, except in simulations.
+    pub deregister_after_min: Duration,
+    /// After this time without a renewal, an agent's node fails. It allows for a restart of the
+    /// agent, or for an election and a change of member. Only simulations lower it.
+    pub agent_ttl: Duration,
     /// The most memory, in bytes, for cached answers, which equal queries share.
     pub cache_bytes: u64,
     /// How long a graceful shutdown waits for requests in flight.
@@ -38,6 +43,8 @@ impl Default for Settings {
             own_address: Ipv4Addr::LOCALHOST.into(),
             host_whitelist: Vec::new(),
             session_ttl_min: Duration::from_secs(10),
+            deregister_after_min: Duration::from_secs(60),
+            agent_ttl: Duration::from_secs(20),
             // Enough for the answers about some 25,000 instances with one check each.
             cache_bytes: 32 << 20,
             stop_timeout: Duration::from_secs(7),

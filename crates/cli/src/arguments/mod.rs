@@ -1,5 +1,6 @@
 //! The command line's syntax, except for the server's flags, which have their own table.
 
+mod agent;
 mod auth;
 mod cert;
 mod discovery;
@@ -22,6 +23,7 @@ use jangada_server::config::{Kind, Value};
 
 use crate::failure::Failure;
 
+pub(crate) use agent::Agent;
 pub(crate) use auth::{
     Auth, AuthCommand, Login, Passwd, PermissionKind, PermittedKeys, Role, RoleCommand, User,
     UserAdd, UserCommand,
@@ -71,7 +73,7 @@ impl Command {
         match self {
             Command::Server { .. } | Command::Dev(_) | Command::Completion(_) => false,
             Command::ZooKeeper(_) | Command::Version | Command::Cert(_) => false,
-            Command::Log(_) => false,
+            Command::Log(_) | Command::Agent(_) => false,
             Command::Snapshot(snapshot) => matches!(snapshot.command, SnapshotCommand::Save { .. }),
             _ => true,
         }
@@ -251,6 +253,8 @@ Through a link named zkServer.sh, the program takes the commands of that
 script: start, start-foreground, stop, restart, status and version."
     )]
     ZooKeeper(ZooKeeper),
+    /// Serve Consul's API on this host, and run the host's checks.
+    Agent(Agent),
     /// Run a durable cluster on this machine, to try things out.
     #[command(after_help = "\
 Examples:

@@ -29,6 +29,8 @@ pub(super) enum Meaning {
     Query(Query),
     /// A name that spells an address in hexadecimal, as the targets of SRV records do.
     Address(IpAddr),
+    /// The service `consul`, which stands for the members.
+    Members,
     /// The domain itself.
     Apex,
     /// A name that has no records but has names below it, such as `service.consul`. Resolvers that
@@ -66,6 +68,7 @@ pub(super) fn meaning_of(name: &Name, settings: &Settings) -> Meaning {
         [] => Meaning::EmptyNonTerminal,
         [kind] if KINDS.contains(kind) => Meaning::EmptyNonTerminal,
         ["_tcp", "service"] => Meaning::EmptyNonTerminal,
+        ["consul", "service"] | ["_consul", "_tcp", "service"] => Meaning::Members,
         // The form `_service._protocol` of RFC 2782. Any protocol but `_tcp` stands for a tag.
         [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => {
             service(&name[1..], if *tag == "_tcp" { "" } else { &tag[1..] })

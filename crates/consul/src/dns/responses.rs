@@ -31,7 +31,7 @@ const TRUNCATED_BIT: u8 = 0x02;
 
 /// The protocol over which a query has arrived, which limits the size of the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Transport {
+pub(crate) enum Transport {
     Udp,
     Tcp,
 }
@@ -50,6 +50,8 @@ pub(super) struct Reply<'a> {
     pub(super) request: &'a Message,
     pub(super) transport: Transport,
     pub(super) domain: &'a str,
+    /// The targets of the CNAME records that were followed from the question's name.
+    pub(super) aliases: &'a [Name],
 }
 
 impl Reply<'_> {
@@ -64,8 +66,14 @@ impl Reply<'_> {
     /// cache the result (RFC 2308).
     pub(super) fn negative(self, code: ResponseCode) -> Option<Vec<u8>> {
         let mut response = self.begin(code);
+        response.answers.extend(self.chain());
         response.authorities.extend(self.soa());
-        response.to_vec().ok()
+        let encoded = response.to_vec().ok()?;
+        if encoded.len() <= self.bytes_max() {
+            Some(encoded)
+        } else {
+            response.truncate().to_vec().ok()
+        }
     }
 
     /// Answers a query for the domain itself, whose only record is the SOA record.
@@ -88,16 +96,13 @@ impl Reply<'_> {
     /// records. The header and the question make that too long, so the next attempt reduces the
     /// count in proportion to the excess.
     pub(super) fn endpoints(self, endpoints: &Endpoints) -> Option<Vec<u8>> {
-        let bytes_max = usize::from(match self.transport {
-            Transport::Udp => self.request.max_payload().min(UDP_BYTES_MAX),
-            Transport::Tcp => u16::MAX,
-        });
+        let bytes_max = self.bytes_max();
         let mut count = match (self.transport, &self.request.edns) {
             (Transport::Udp, None) => PLAIN_UDP_RECORDS_MAX,
             _ => bytes_max / RECORD_BYTES_MIN,
         };
         loop {
-            let response = self.with_answers(endpoints, count);
+            let mut response = self.with_answers(endpoints, count);
             if response.answers.is_empty() {
                 let code = if endpoints.is_empty() {
                     ResponseCode::NXDomain
@@ -106,8 +111,9 @@ impl Reply<'_> {
                 };
                 return self.negative(code);
             }
-            let encoded = response.to_vec().ok()?;
             let answers = response.answers.len();
+            response.answers.splice(..0, self.chain());
+            let encoded = response.to_vec().ok()?;
             count = match encoded.len() {
                 // The encoder has dropped the records beyond 64 KiB, which may include all the
                 // addresses of the SRV targets. The full length is unknown, so try half.
@@ -119,13 +125,29 @@ impl Reply<'_> {
         }
     }
 
+    fn bytes_max(self) -> usize {
+        usize::from(match self.transport {
+            Transport::Udp => self.request.max_payload().min(UDP_BYTES_MAX),
+            Transport::Tcp => u16::MAX,
+        })
+    }
+
+    /// Returns the CNAME records that were followed.
+    fn chain(self) -> impl Iterator<Item = Record> {
+        let owners = std::iter::once(&self.request.queries[0].name).chain(self.aliases);
+        owners.zip(self.aliases).map(|(owner, alias)| {
+            Record::from_rdata(owner.clone(), 0, RData::CNAME(CNAME(alias.clone())))
+        })
+    }
+
     /// Returns a response with at most `count` answers of the type that was asked for. The address
     /// of each SRV target goes into the additional section.
     fn with_answers(self, endpoints: &Endpoints, count: usize) -> Message {
         let mut response = self.begin(ResponseCode::NoError);
         let question = &self.request.queries[0];
-        let Endpoints { v4, v6, hosts, targets } = endpoints;
-        let record = |data| Record::from_rdata(question.name.clone(), 0, data);
+        let Endpoints { v4, v6, targets, .. } = endpoints;
+        let owner = self.aliases.last().unwrap_or(&question.name);
+        let record = |data| Record::from_rdata(owner.clone(), 0, data);
         let answers = &mut response.answers;
         let kind = question.query_type;
         if matches!(kind, RecordType::A | RecordType::ANY) {
@@ -141,10 +163,9 @@ impl Reply<'_> {
                 let glue = ip.map(|ip| Record::from_rdata(target.target.clone(), 0, address(ip)));
                 response.additionals.extend(glue);
             }
-        } else if v4.is_empty() && v6.is_empty() {
-            // Only host names are left, if anything. A name with a CNAME record may have no other
-            // record (RFC 1034 §3.6.2), so the response has just one.
-            answers.extend(sample(hosts, 1).map(|host| record(RData::CNAME(CNAME(host.clone())))));
+        } else {
+            answers
+                .extend(alias_of(endpoints).map(|host| record(RData::CNAME(CNAME(host.clone())))));
         }
         response
     }
@@ -170,6 +191,12 @@ impl Reply<'_> {
         let soa = SOA::new(name("ns.")?, name("hostmaster.")?, 1, 3600, 600, 86400, 0);
         Some(Record::from_rdata(name("")?, 0, RData::SOA(soa)))
     }
+}
+
+/// Chooses a host name, if the endpoints have nothing else. A name with a CNAME record may have no
+/// other record (RFC 1034 §3.6.2), so there is just one.
+pub(super) fn alias_of(Endpoints { v4, v6, hosts, .. }: &Endpoints) -> Option<&Name> {
+    (v4.is_empty() && v6.is_empty()).then(|| sample(hosts, 1).next())?
 }
 
 fn address(address: IpAddr) -> RData {

@@ -17,15 +17,14 @@ use jangada_listen::{
     Connection, Front, Grant, Limiter, MESSAGE_TIMEOUT, Resource, SMALL_BYTES, Share,
     ShutdownSignal, Transport, host_is_allowed,
 };
-use jangada_store::MemberApi;
 
-use super::response_of;
+use super::{HttpServer, response_of};
 use crate::error::{Error, Result};
-use crate::member::{Caller, Member};
+use crate::member::Caller;
 use crate::queries::Page;
 
 /// The largest body, and so the largest value, as in Consul.
-const BODY_BYTES_MAX: usize = 512 << 10;
+pub(crate) const BODY_BYTES_MAX: usize = 512 << 10;
 
 /// The read buffer, which limits the size of a request's line and headers.
 const HEAD_BYTES_MAX: usize = 64 << 10;
@@ -35,23 +34,23 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Consul's HTTP API, for a listener.
-#[derive(Clone, Debug)]
-pub struct HttpFront<B> {
-    pub(crate) member: Arc<Member<B>>,
+#[derive(Clone)]
+pub(crate) struct HttpFront<S> {
+    pub(crate) server: S,
     pub(crate) limiter: Limiter,
 }
 
-impl<B: MemberApi> Front for HttpFront<B> {
+impl<S: HttpServer> Front for HttpFront<Arc<S>> {
     fn limiter(&self) -> &Limiter {
         &self.limiter
     }
 
     fn stop_timeout(&self) -> Duration {
-        self.member.settings.stop_timeout
+        self.server.settings().stop_timeout
     }
 
     fn shutdown(&self) -> &ShutdownSignal {
-        self.member.api.shutdown()
+        self.server.shutdown()
     }
 
     async fn serve(self, connection: Connection) -> io::Result<()> {
@@ -59,7 +58,7 @@ impl<B: MemberApi> Front for HttpFront<B> {
         let remote = client.remote.ok_or_else(|| io::Error::other("the client has no address"))?;
         let (caller, transport) = (Caller::new(remote, slot.share().clone()), client.transport);
         let service = service_fn(move |request| {
-            let answered = receive(Arc::clone(&self.member), caller.clone(), transport, request);
+            let answered = receive(Arc::clone(&self.server), caller.clone(), transport, request);
             Box::pin(async move { Ok::<_, Infallible>(answered.await.map(Full::new)) })
         });
         let mut server = http1::Builder::new();
@@ -82,13 +81,13 @@ impl<B: MemberApi> Front for HttpFront<B> {
     }
 }
 
-async fn receive<B: MemberApi>(
-    member: Arc<Member<B>>,
+async fn receive(
+    server: Arc<impl HttpServer>,
     caller: Caller,
     transport: Transport,
     request: Request<Incoming>,
 ) -> Response<Bytes> {
-    if !host_is_allowed(&request, transport, &member.settings.host_whitelist) {
+    if !host_is_allowed(&request, transport, &server.settings().host_whitelist) {
         let text = "the request is for a host that --host-whitelist does not name";
         return response_of(Page::text(StatusCode::MISDIRECTED_REQUEST, text));
     }
@@ -100,7 +99,7 @@ async fn receive<B: MemberApi>(
             Err(error) => return response_of(Page::text(error.status(), error.to_string())),
         },
     };
-    super::answer(member, caller, head, body).await
+    server.answer(caller, head, body).await
 }
 
 /// Reads a body, and returns it with the limiter's memory if it is large.

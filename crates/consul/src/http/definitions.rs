@@ -18,7 +18,7 @@ use crate::state::kv::{Operation, Verb};
 use crate::state::paths::Kind;
 use crate::state::records::{
     Check, HttpProbe, Instance, Node, Probe, Protocol, Source, Status, TaggedAddress, Target,
-    Weights, fits_definition,
+    Weights, cut_output, fits_definition,
 };
 use crate::state::sessions::{Behavior, SERF_HEALTH, Session};
 
@@ -40,9 +40,6 @@ const REPEATED_BYTES_MAX: usize = 16 << 10;
 /// The most values of one header in a probe. Each repeats the header's name.
 const HEADER_VALUES_MAX: usize = 16;
 
-/// The length at which the output of a check is cut off, as in Consul.
-const OUTPUT_BYTES_MAX: usize = 4096;
-
 /// The longest TTL of a session, as in Consul.
 const SESSION_TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// The lock-delay of a session that names none, as in Consul.
@@ -54,17 +51,16 @@ const LOCK_DELAY_SECONDS_BELOW: u64 = 1000;
 
 /// The timeout of a probe whose check names none, as in Consul.
 const PROBE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+/// The same for a script.
+const SCRIPT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// The shortest interval between probes, as in Consul. A shorter one is raised to this.
 const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// The shortest `DeregisterCriticalServiceAfter`, as in Consul. A shorter one is raised to this.
-const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
 
 /// The longest TTL of a check. Ten years are far beyond any use, and within the limit for a lease.
 const CHECK_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// The fields that ask for an unsupported kind of check.
-const UNSUPPORTED_CHECKS: [&str; 9] = [
-    "Args",
+const UNSUPPORTED_CHECKS: [&str; 8] = [
     "ScriptArgs",
     "Script",
     "DockerContainerID",
@@ -77,16 +73,18 @@ const UNSUPPORTED_CHECKS: [&str; 9] = [
 
 /// Parses the bodies whose meaning depends on the caller's address or on the member's settings.
 #[derive(Clone, Copy)]
-pub(super) struct BodyParser<'a> {
+pub(crate) struct BodyParser<'a> {
     /// The address of the caller's node.
-    pub(super) origin: IpAddr,
-    pub(super) settings: &'a Settings,
+    pub(crate) origin: IpAddr,
+    pub(crate) settings: &'a Settings,
+    /// Set only for an agent's own files, and only if its operator has asked for it.
+    pub(crate) allows_scripts: bool,
 }
 
 impl BodyParser<'_> {
     /// Parses the body of `/v1/agent/service/register`. A check without an ID gets `service:ID`, or
     /// `service:ID:1` and so on if there are several.
-    pub(super) fn service(self, fields: Fields<'_>, replaces_checks: bool) -> Result<Change> {
+    pub(crate) fn service(self, fields: Fields<'_>, replaces_checks: bool) -> Result<Change> {
         let node = Node::of_agent(self.origin);
         let mut instance = instance(fields, &node.node, "Name")?;
         // Consul's agent adds these tagged addresses, for clients that choose one by its family.
@@ -102,7 +100,7 @@ impl BodyParser<'_> {
         let mut checks = Vec::new();
         for (number, fields) in (1..).zip(&definitions) {
             let suffix = if definitions.len() > 1 { format!(":{number}") } else { String::new() };
-            let id = non_empty_or(fields.text("CheckID")?, || {
+            let id = non_empty_or(fields.first_text(&["CheckID", "ID"])?, || {
                 format!("service:{}{suffix}", instance.id)
             });
             let name = non_empty_or(fields.text("Name")?, || {
@@ -121,7 +119,7 @@ impl BodyParser<'_> {
     }
 
     /// Parses the body of `/v1/agent/check/register`.
-    pub(super) fn check(self, fields: Fields<'_>) -> Result<Change> {
+    pub(crate) fn check(self, fields: Fields<'_>) -> Result<Change> {
         let name = required(fields.text("Name")?, "Missing check name")?;
         let id = non_empty_or(fields.first_text(&["ID", "CheckID"])?, || name.clone());
         let check =
@@ -146,7 +144,7 @@ impl BodyParser<'_> {
             notes: fields.text("Notes")?,
             source: self.source(fields)?,
             deregister_after_ms: (!after.is_zero())
-                .then(|| milliseconds(after.max(DEREGISTER_AFTER_MIN))),
+                .then(|| milliseconds(after.max(self.settings.deregister_after_min))),
             ..Check::default()
         })
     }
@@ -156,14 +154,21 @@ impl BodyParser<'_> {
     fn source(self, fields: Fields<'_>) -> Result<Source> {
         if let Some(name) = UNSUPPORTED_CHECKS.into_iter().find(|name| fields.is_set(name)) {
             return Err(Error::unsupported(&format!(
-                "checks with {name}; use TTL, HTTP, TCP or GRPC"
+                "checks with {name}; use TTL, HTTP, TCP, GRPC, or Args in an agent's files"
             )));
+        }
+        if fields.is_set("Args") && !self.allows_scripts {
+            return Err(Error::unsupported(
+                "checks with Args, except in an agent's files with --enable-local-script-checks",
+            ));
         }
         let ttl = fields.duration("TTL")?;
         let interval = fields.duration("Interval")?;
-        let kinds: Vec<&str> =
-            ["HTTP", "TCP", "GRPC"].into_iter().filter(|name| fields.is_set(name)).collect();
-        let (protocol, target) = match kinds[..] {
+        let kinds: Vec<&str> = ["HTTP", "TCP", "GRPC", "Args"]
+            .into_iter()
+            .filter(|name| fields.is_set(name))
+            .collect();
+        let (protocol, default_timeout) = match kinds[..] {
             _ if !ttl.is_zero() && !interval.is_zero() => {
                 return Err(invalid_check("Interval and TTL cannot both be specified"));
             }
@@ -172,17 +177,23 @@ impl BodyParser<'_> {
             _ if interval.is_zero() => {
                 return Err(invalid_check("Interval must be > 0 for Script, HTTP, or TCP checks"));
             }
-            [kind] => protocol(fields, kind)?,
+            ["Args"] => {
+                (Protocol::Script { arguments: fields.texts("Args")? }, SCRIPT_TIMEOUT_DEFAULT)
+            }
+            [kind] => {
+                let (protocol, target) = protocol(fields, kind)?;
+                self.check_target(&target)?;
+                (protocol, PROBE_TIMEOUT_DEFAULT)
+            }
             _ => return Err(invalid_check("give only one of HTTP, TCP and GRPC")),
         };
-        self.check_target(&target)?;
         let timeout = Some(fields.duration("Timeout")?).filter(|timeout| !timeout.is_zero());
         let failures_before_critical = fields.number("FailuresBeforeCritical")?;
         Ok(Source::Probe(Probe {
             protocol,
             origin: self.origin,
             interval_ms: milliseconds(interval.max(PROBE_INTERVAL_MIN)),
-            timeout_ms: milliseconds(timeout.unwrap_or(PROBE_TIMEOUT_DEFAULT)),
+            timeout_ms: milliseconds(timeout.unwrap_or(default_timeout)),
             tls_skip_verify: fields.flag("TLSSkipVerify")?,
             tls_server_name: fields.text("TLSServerName")?,
             successes_before_passing: fields.number("SuccessBeforePassing")?,
@@ -224,7 +235,7 @@ impl BodyParser<'_> {
             address: fields.text("Address")?,
             tagged_addresses: fields.labels("TaggedAddresses")?,
             meta: fields.labels("NodeMeta")?,
-            is_agent: false,
+            is_implicit: false,
         };
         let keeps_node = fields.flag("SkipNodeUpdate")?;
         if node.node.is_empty() {
@@ -256,7 +267,7 @@ impl BodyParser<'_> {
     }
 
     /// Parses the body of `/v1/session/create`. The session has no ID yet.
-    pub(super) fn session(self, fields: Fields<'_>) -> Result<Session> {
+    pub(super) fn session(self, fields: Fields<'_>, own_node: String) -> Result<Session> {
         let behavior = match &*fields.text("Behavior")? {
             "" | "release" => Behavior::Release,
             "delete" => Behavior::Delete,
@@ -283,7 +294,7 @@ impl BodyParser<'_> {
         Ok(Session {
             id: String::new(),
             name: fields.text("Name")?,
-            node: non_empty_or(fields.text("Node")?, || Node::name_of(self.origin)),
+            node: non_empty_or(fields.text("Node")?, || own_node),
             lock_delay: lock_delay.as_nanos() as u64,
             behavior,
             ttl: self.session_ttl(fields.text("TTL")?)?,
@@ -312,7 +323,7 @@ impl BodyParser<'_> {
 }
 
 /// Turns a registration into a change, unless a name is too long or two checks have the same ID.
-fn register(registration: Registration) -> Result<Change> {
+pub(super) fn register(registration: Registration) -> Result<Change> {
     let Registration { node, instance, checks, .. } = &registration;
     let of_instance = instance.iter().flat_map(|instance| [&instance.id, &instance.service]);
     let names = checks.iter().map(|check| &check.id).chain(of_instance).chain([&node.node]);
@@ -364,6 +375,8 @@ fn instance(fields: Fields<'_>, node: &str, name: &str) -> Result<Instance> {
         meta: fields.labels("Meta")?,
         weights,
         enable_tag_override: fields.flag("EnableTagOverride")?,
+        agent_tags: None,
+        removed_ms: None,
     })
 }
 
@@ -384,7 +397,7 @@ fn checks_in<'a>(
     Ok(checks)
 }
 
-fn check_count(checks: usize) -> Result<()> {
+pub(super) fn check_count(checks: usize) -> Result<()> {
     let refusal = || Error::bad_request(format!("A request may name at most {CHECKS_MAX} checks"));
     (checks <= CHECKS_MAX).then_some(()).ok_or_else(refusal)
 }
@@ -403,7 +416,7 @@ fn catalog_check(fields: Fields<'_>, node: &str) -> Result<Check> {
         name: fields.text("Name")?,
         status: status_in(fields)?,
         notes: fields.text("Notes")?,
-        output: output(fields.text("Output")?),
+        output: cut_output(fields.text("Output")?),
         service_id: fields.text("ServiceID")?,
         source: Source::Catalog { definition },
         ..Check::default()
@@ -516,13 +529,6 @@ fn operation(item: Fields<'_>) -> Result<Operation> {
     let value =
         value.map_err(|_| Error::bad_request("Failed to parse body: Value must be in base64"))?;
     Ok(Operation { verb, key, value: value.into(), flags: fields.number("Flags")? })
-}
-
-/// Cuts the output of a check to at most [`OUTPUT_BYTES_MAX`] bytes, at a character boundary.
-pub(super) fn output(mut text: String) -> String {
-    let end = (0..=OUTPUT_BYTES_MAX.min(text.len())).rfind(|at| text.is_char_boundary(*at));
-    text.truncate(end.unwrap_or(0));
-    text
 }
 
 fn non_empty_or(text: String, default: impl FnOnce() -> String) -> String {

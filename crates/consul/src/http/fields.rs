@@ -18,7 +18,7 @@ use crate::storage::count_json_values;
 const VALUES_MAX: usize = 16 << 10;
 
 /// Parses a body as JSON. An empty body counts as `null`.
-pub(super) fn parse(body: &[u8]) -> Result<Value> {
+pub(crate) fn parse(body: &[u8]) -> Result<Value> {
     if body.trim_ascii().is_empty() {
         return Ok(Value::Null);
     }
@@ -33,12 +33,12 @@ pub(super) fn parse(body: &[u8]) -> Result<Value> {
 /// The fields of a JSON object. A missing object has no fields. The typed getters return their
 /// type's empty or zero value for a missing field, and an error for a field of another type.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Fields<'a>(Option<&'a Map<String, Value>>);
+pub(crate) struct Fields<'a>(Option<&'a Map<String, Value>>);
 
 impl<'a> Fields<'a> {
     /// Returns the fields of `value`, which must be an object or `null`. `what` names the value in
     /// the error.
-    pub(super) fn of(value: &'a Value, what: &str) -> Result<Fields<'a>> {
+    pub(crate) fn of(value: &'a Value, what: &str) -> Result<Fields<'a>> {
         match value {
             Value::Null => Ok(Fields(None)),
             Value::Object(fields) => Ok(Fields(Some(fields))),
@@ -47,66 +47,66 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns all fields, with their names as the client has written them.
-    pub(super) fn entries(self) -> impl Iterator<Item = (&'a String, &'a Value)> {
+    pub(crate) fn entries(self) -> impl Iterator<Item = (&'a String, &'a Value)> {
         self.0.into_iter().flatten()
     }
 
     /// Returns the first field called `name` that is not `null`, ignoring case and underscores.
-    pub(super) fn get(self, name: &str) -> Option<&'a Value> {
+    pub(crate) fn get(self, name: &str) -> Option<&'a Value> {
         let mut given = self.entries().filter(|(_, value)| !value.is_null());
         given.find(|(own, _)| normalised(own).eq(normalised(name))).map(|(_, value)| value)
     }
 
     /// Whether a field has a value other than its type's zero value. Go's clients send zero values
     /// for all fields that they do not use, so mere presence means nothing.
-    pub(super) fn is_set(self, name: &str) -> bool {
+    pub(crate) fn is_set(self, name: &str) -> bool {
         self.get(name).is_some_and(is_set)
     }
 
     /// Whether no field is set.
-    pub(super) fn is_blank(self) -> bool {
+    pub(crate) fn is_blank(self) -> bool {
         !self.entries().any(|(_, value)| is_set(value))
     }
 
-    pub(super) fn object(self, name: &str) -> Result<Fields<'a>> {
+    pub(crate) fn object(self, name: &str) -> Result<Fields<'a>> {
         self.get(name).map_or(Ok(Fields(None)), |value| Fields::of(value, name))
     }
 
-    pub(super) fn objects(self, name: &str) -> Result<Vec<Fields<'a>>> {
+    pub(crate) fn objects(self, name: &str) -> Result<Vec<Fields<'a>>> {
         let items = self.get(name).map_or(Ok(&[][..]), |value| array_of(value, name))?;
         items.iter().map(|value| Fields::of(value, name)).collect()
     }
 
-    pub(super) fn text(self, name: &str) -> Result<String> {
+    pub(crate) fn text(self, name: &str) -> Result<String> {
         self.get(name).map_or(Ok(String::new()), |value| text_of(value, name))
     }
 
     /// Returns the first of the fields `names` that is set, or an empty string if none is.
-    pub(super) fn first_text(self, names: &[&str]) -> Result<String> {
+    pub(crate) fn first_text(self, names: &[&str]) -> Result<String> {
         names
             .iter()
             .find(|name| self.is_set(name))
             .map_or(Ok(String::new()), |name| self.text(name))
     }
 
-    pub(super) fn texts(self, name: &str) -> Result<Vec<String>> {
+    pub(crate) fn texts(self, name: &str) -> Result<Vec<String>> {
         self.get(name).map_or(Ok(Vec::new()), |value| texts_of(value, name))
     }
 
     /// Returns an object whose values are strings, or `None` if it is missing or empty.
-    pub(super) fn labels(self, name: &str) -> Result<Option<Labels>> {
+    pub(crate) fn labels(self, name: &str) -> Result<Option<Labels>> {
         let entry = |(key, value): (&String, &Value)| Ok((key.clone(), text_of(value, name)?));
         let labels: Labels = self.object(name)?.entries().map(entry).collect::<Result<_>>()?;
         Ok(Some(labels).filter(|labels| !labels.is_empty()))
     }
 
-    pub(super) fn flag(self, name: &str) -> Result<bool> {
+    pub(crate) fn flag(self, name: &str) -> Result<bool> {
         self.get(name).map_or(Ok(false), |value| {
             value.as_bool().ok_or_else(|| wrong_type(name, "true or false"))
         })
     }
 
-    pub(super) fn number<T: TryFrom<u64> + Default>(self, name: &str) -> Result<T> {
+    pub(crate) fn number<T: TryFrom<u64> + Default>(self, name: &str) -> Result<T> {
         let Some(value) = self.get(name) else { return Ok(T::default()) };
         let number = value.as_u64().and_then(|number| number.try_into().ok());
         number.ok_or_else(|| {
@@ -116,7 +116,7 @@ impl<'a> Fields<'a> {
 
     /// Returns a duration that is given as a string such as `10s`, or as nanoseconds. A missing
     /// field gives zero.
-    pub(super) fn duration(self, name: &str) -> Result<Duration> {
+    pub(crate) fn duration(self, name: &str) -> Result<Duration> {
         let duration = match self.get(name) {
             None => Some(Duration::ZERO),
             Some(Value::String(text)) if text.is_empty() => Some(Duration::ZERO),
@@ -130,7 +130,7 @@ impl<'a> Fields<'a> {
 }
 
 /// Converts an array of strings. `name` names the value in the error.
-pub(super) fn texts_of(value: &Value, name: &str) -> Result<Vec<String>> {
+pub(crate) fn texts_of(value: &Value, name: &str) -> Result<Vec<String>> {
     array_of(value, name)?.iter().map(|value| text_of(value, name)).collect()
 }
 

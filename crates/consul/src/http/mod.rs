@@ -1,6 +1,7 @@
 //! Serves Consul's HTTP API: parses a request into a `Call`, has the member execute the call, and
 //! builds the response.
 
+mod agents;
 mod connection;
 mod definitions;
 mod fields;
@@ -18,8 +19,9 @@ use jangada_store::MemberApi;
 use serde::Serialize;
 use serde_json::json;
 
+use crate::dns::DnsServer;
 use crate::error::{Error, Result};
-use crate::member::{Caller, Consistency, Member, Wait, work};
+use crate::member::{Caller, Consistency, Member, Server, Wait, work};
 use crate::queries::{Answer, Array, Page, Query, session_json};
 use crate::state::catalog::Heartbeat;
 use crate::state::kv::{Entry, Failure, Operation, Verb};
@@ -27,9 +29,13 @@ use crate::state::paths::SESSIONS;
 use crate::state::records::uuid;
 use crate::state::sessions::{self, Session};
 use crate::storage::{Identity, Right, write_indented};
-pub use connection::HttpFront;
-use parameters::Parameters;
-use routes::{Call, Request};
+pub(crate) use agents::{NODE_HEADER, parse_update};
+pub(crate) use connection::{BODY_BYTES_MAX, HttpFront};
+pub(crate) use definitions::BodyParser;
+pub(crate) use fields::Fields;
+pub(crate) use parameters::Parameters;
+pub(crate) use routes::{Call, Request};
+pub(crate) use status::{Report, agent as describe_agent};
 
 /// A blocking query's timeout is extended by a random part of up to `timeout / JITTER_PARTS`, as in
 /// Consul, so that clients that began together do not keep timing out together.
@@ -44,6 +50,27 @@ struct RequestSummary {
     line: String,
     /// Whether the client has asked for indented JSON.
     is_pretty: bool,
+}
+
+/// Answers HTTP requests.
+pub(crate) trait HttpServer: Server {
+    fn answer(
+        self: Arc<Self>,
+        caller: Caller,
+        head: Parts,
+        body: Bytes,
+    ) -> impl Future<Output = Response<Bytes>> + Send;
+}
+
+impl<B: MemberApi> HttpServer for Member<B> {
+    fn answer(
+        self: Arc<Self>,
+        caller: Caller,
+        head: Parts,
+        body: Bytes,
+    ) -> impl Future<Output = Response<Bytes>> + Send {
+        answer(self, caller, head, body)
+    }
 }
 
 /// Answers a request whose body has arrived.
@@ -123,7 +150,7 @@ fn add_read_headers<B: MemberApi>(
 /// Returns the request's token, from the parameter `token`, the header `X-Consul-Token` or a bearer
 /// authorisation, in that order. An empty token counts as none, because Spring Cloud sends the
 /// header even if it has no token.
-fn token_of<'a>(head: &'a Parts, parameters: &'a Parameters) -> Option<&'a [u8]> {
+pub(crate) fn token_of<'a>(head: &'a Parts, parameters: &'a Parameters) -> Option<&'a [u8]> {
     let header = |name| head.headers.get(name).map(HeaderValue::as_bytes);
     let bearer = header("authorization").and_then(|value| {
         let (scheme, secret) = value.split_at_checked("Bearer ".len())?;
@@ -161,7 +188,7 @@ async fn execute<B: MemberApi>(
 
 /// Executes any call but a query or a write of one key, which [`execute`] handles itself.
 async fn execute_other<B: MemberApi>(
-    member: &Member<B>,
+    member: &Arc<Member<B>>,
     caller: &Caller,
     call: Call,
 ) -> Result<Page> {
@@ -176,6 +203,7 @@ async fn execute_other<B: MemberApi>(
         Call::DestroySession(id) => {
             let destroyed = member.write_in_steps(caller, move |txn| {
                 txn.require_all(Right::Write, SESSIONS)?;
+                txn.use_reserve();
                 sessions::end(txn, &id)
             });
             destroyed.await.map(|()| Page::json(&true))
@@ -190,12 +218,20 @@ async fn execute_other<B: MemberApi>(
         Call::Heartbeat(heartbeat) => {
             record_heartbeat(member, caller, heartbeat).await.map(|()| empty)
         }
+        Call::RenewNode(renewal) => agents::renew_node(member, caller, *renewal).await,
+        Call::UpdateUnit(update) => {
+            member.write(caller, &work(move |txn| update.run(txn))).await.map(|_| empty)
+        }
+        Call::Dns(packet, transport) => {
+            let body = member.resolve(caller, &packet, transport).await.unwrap_or_default().into();
+            Ok(Page { content_type: "application/dns-message", body, ..empty })
+        }
         Call::Redirect(location) => {
             let extra_header =
                 HeaderValue::try_from(location).ok().map(|value| ("location", value));
             Ok(Page { extra_header, ..Page::text(StatusCode::MOVED_PERMANENTLY, "") })
         }
-        Call::Status(report) => Ok(Page::json(&report.of(&member.api, &member.settings))),
+        Call::Status(report) => Ok(Page::json(&report.of(&member.api, &member.settings)?)),
     }
 }
 
@@ -354,12 +390,12 @@ async fn renew<B: MemberApi>(member: &Member<B>, lease: i64) -> Result<bool> {
 
 /// Whether `?pretty` indents the page. A large body stays as it is, because no person will read it,
 /// and an indented copy could not be shared between responses.
-fn may_indent(page: &Page) -> bool {
+pub(crate) fn may_indent(page: &Page) -> bool {
     page.content_type == Page::JSON && page.body.len() < 8 * SMALL_BYTES
 }
 
 /// Indents a body of JSON, within the memory for responses.
-async fn indent(caller: &Caller, body: Bytes) -> Bytes {
+pub(crate) async fn indent(caller: &Caller, body: Bytes) -> Bytes {
     let indented = ResponseMemory::build(&caller.share, |out| write_indented(out, &body)).await;
     indented.unwrap_or(body)
 }
@@ -367,11 +403,13 @@ async fn indent(caller: &Caller, body: Bytes) -> Bytes {
 /// Charges a large body to the limiter until it is sent. A body that many responses share is
 /// charged only once. This does not wait, because the body exists already: it comes from the cache,
 /// or its transaction has waited for the memory.
-fn charge_body(caller: &Caller, body: Bytes) -> Bytes {
+pub(crate) fn charge_body(caller: &Caller, body: Bytes) -> Bytes {
     if body.len() < SMALL_BYTES { body } else { caller.share.hold(&body) }
 }
 
-fn response_of(Page { status, content_type, extra_header, body }: Page) -> Response<Bytes> {
+pub(crate) fn response_of(
+    Page { status, content_type, extra_header, body }: Page,
+) -> Response<Bytes> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     let headers = response.headers_mut();

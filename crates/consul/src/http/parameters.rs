@@ -16,10 +16,10 @@ const WAIT_DEFAULT: Duration = Duration::from_secs(5 * 60);
 const WAIT_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The decoded names and values, in the order of the URL. A name may occur several times.
-pub(super) struct Parameters(Vec<(String, String)>);
+pub(crate) struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
-    pub(super) fn of(uri: &Uri) -> Parameters {
+    pub(crate) fn of(uri: &Uri) -> Parameters {
         let query = uri.query().unwrap_or_default().as_bytes();
         Parameters(url::form_urlencoded::parse(query).into_owned().collect())
     }
@@ -32,7 +32,7 @@ impl Parameters {
         self.all(name).next()
     }
 
-    pub(super) fn has(&self, name: &'static str) -> bool {
+    pub(crate) fn has(&self, name: &'static str) -> bool {
         self.get(name).is_some()
     }
 
@@ -58,14 +58,11 @@ impl Parameters {
             .transpose()
     }
 
-    /// Refuses the unsupported parameters that select data: another datacenter, a filter, a
-    /// namespace and the like. Ignoring them would give the client a wrong answer.
+    /// Refuses the unsupported parameters that select data: another datacenter, a namespace
+    /// and the like. Ignoring them would give the client a wrong answer.
     pub(super) fn check_scope(&self, settings: &Settings) -> Result<()> {
         check_datacenter(&self.text("dc"), settings)?;
         let names_other = |name| self.all(name).any(|value| !matches!(value, "" | "default" | "*"));
-        if self.all("filter").any(|filter| !filter.is_empty()) {
-            return Err(Error::unsupported("the parameter filter; use tag, passing or node-meta"));
-        }
         match ["ns", "partition", "peer", "sameness-group"].into_iter().any(names_other) {
             true => Err(Error::unsupported("namespaces, partitions or peers")),
             false => Ok(()),
@@ -85,7 +82,7 @@ impl Parameters {
     /// Returns the index and the timeout of a blocking query, or `None` if the query is to be
     /// answered at once. The parameter `hash` stands for `index`, because a `ContentHash` is an
     /// index here.
-    pub(super) fn wait(&self) -> Result<Option<Wait>> {
+    pub(crate) fn wait(&self) -> Result<Option<Wait>> {
         let timeout = match self.get("wait").filter(|text| !text.is_empty()) {
             Some(text) => jangada_ops::parse_duration(text)
                 .ok_or_else(|| Error::bad_request("Invalid wait time"))?,

@@ -7,18 +7,21 @@ use http::request::Parts;
 use http::{Method, StatusCode, Uri, header};
 use percent_encoding::percent_decode_str;
 
+use super::agents::{self, NODE_HEADER};
 use super::definitions::{self, BodyParser, required};
 use super::fields::{self, Fields};
 use super::parameters::Parameters;
 use super::status::Report;
+use crate::dns::Transport;
 use crate::error::{Error, Result};
 use crate::member::{Consistency, Wait};
 use crate::queries::{Query, Selection, Subject};
 use crate::settings::Settings;
+use crate::state::agents::{Renewal, Update};
 use crate::state::catalog::{Change, Heartbeat};
 use crate::state::kv::{Operation, Verb};
 use crate::state::paths::Kind;
-use crate::state::records::{Node, Status};
+use crate::state::records::{Node, Status, cut_output};
 use crate::state::sessions::Session;
 
 /// The most tags in a query. Each is compared with all tags of each instance.
@@ -52,7 +55,7 @@ const UNSUPPORTED: [(&[&str], &str); 9] = [
 
 /// A parsed and validated request.
 #[derive(Debug)]
-pub(super) enum Call {
+pub(crate) enum Call {
     Query(Query, Consistency, Option<Wait>),
     Kv(Operation),
     Txn(Vec<Operation>),
@@ -67,25 +70,29 @@ pub(super) enum Call {
     /// A change through `/v1/catalog/`, whose response is `true`.
     Catalog(Change),
     Heartbeat(Heartbeat),
+    RenewNode(Box<Renewal>),
+    UpdateUnit(Box<Update>),
+    /// A DNS query that an agent has received.
+    Dns(Bytes, Transport),
     Status(Report),
     /// Tells the client to repeat the request at this URL.
     Redirect(String),
 }
 
 /// An HTTP request, with the context that is needed to parse it.
-pub(super) struct Request<'a> {
-    pub(super) head: &'a Parts,
-    pub(super) parameters: &'a Parameters,
-    pub(super) body: &'a Bytes,
+pub(crate) struct Request<'a> {
+    pub(crate) head: &'a Parts,
+    pub(crate) parameters: &'a Parameters,
+    pub(crate) body: &'a Bytes,
     /// The address of the caller's node.
-    pub(super) origin: IpAddr,
-    pub(super) settings: &'a Settings,
+    pub(crate) origin: IpAddr,
+    pub(crate) settings: &'a Settings,
 }
 
 impl Request<'_> {
     /// Routes the request by its path and method. In `/v1/health/service/web`, the *family* is
     /// `health`, the *endpoint* is `service`, and the *argument* is `web`.
-    pub(super) fn call(&self) -> Result<Call> {
+    pub(crate) fn call(&self) -> Result<Call> {
         let path = self.head.uri.path();
         if path.contains("//") && path.trim_start_matches('/').starts_with("v1/") {
             return Ok(Call::Redirect(without_doubled_slashes(&self.head.uri)));
@@ -129,12 +136,17 @@ impl Request<'_> {
 
     /// Wraps a query in a call, with the consistency and the wait that the parameters ask for.
     fn query(&self, query: Query) -> Result<Call> {
+        let query = match self.parameters.get("filter").filter(|text| !text.is_empty()) {
+            Some(text) if query.shape().is_some() => Query::Filtered(query.into(), text.to_owned()),
+            _ => query,
+        };
         Ok(Call::Query(query, self.parameters.consistency()?, self.parameters.wait()?))
     }
 
     /// Returns the name of the caller's node.
     fn node(&self) -> String {
-        Node::name_of(self.origin)
+        let of_agent = self.head.headers.get(NODE_HEADER).and_then(|name| name.to_str().ok());
+        of_agent.map_or_else(|| Node::name_of(self.origin), str::to_owned)
     }
 
     /// Routes a request to `/v1/kv/KEY`, where the method and the parameters choose the operation.
@@ -195,7 +207,8 @@ impl Request<'_> {
             ("catalog", "service") => Query::Instances(self.selection(named("service name")?)?),
             ("catalog", "nodes") => Query::Nodes(nodes),
             ("catalog", "node" | "node-services") => {
-                Query::Node { node: named("node name")?, is_by_id: endpoint == "node" }
+                let own = Some(self.origin).filter(|origin| Node::name_of(*origin) == argument);
+                Query::Node { node: named("node name")?, is_by_id: endpoint == "node", own }
             }
             ("health", "service") => Query::Health {
                 selection: self.selection(named("service name")?)?,
@@ -205,7 +218,7 @@ impl Request<'_> {
             ("health", "node") => Query::ChecksOfNode(named("node name")?),
             ("health", "state") => Query::ChecksInState(named("check state")?, nodes),
             ("agent", "self") => return report(Report::Agent(self.origin)),
-            ("agent", "members") => return report(Report::Members),
+            ("agent", "members") => return report(Report::Members(self.parameters.text("filter"))),
             ("agent", "version") => return report(Report::Version),
             ("agent", "services") => Query::AgentServices(self.node()),
             ("agent", "service")
@@ -262,8 +275,10 @@ impl Request<'_> {
         Ok(Some(match (family, endpoint) {
             ("txn", "") => Call::Txn(definitions::operations(&fields::parse(self.body)?)?),
             ("session", "create") => Call::CreateSession {
-                session: Box::new(self.with_body(|parser, body| parser.session(body))?),
-                own_node: self.node(),
+                session: Box::new(
+                    self.with_body(|parser, body| parser.session(body, self.node()))?,
+                ),
+                own_node: Node::name_of(self.origin),
             },
             ("session", "renew") => Call::RenewSession(session()?),
             ("session", "destroy") => Call::DestroySession(session()?),
@@ -273,6 +288,10 @@ impl Request<'_> {
             ("catalog", "deregister") => {
                 Call::Catalog(self.with_body(|parser, body| parser.removal(body))?)
             }
+            ("jangada", "renew") => Call::RenewNode(agents::parse_renewal(self.body)?.into()),
+            ("jangada", "update") => Call::UpdateUnit(agents::parse_update(self.body)?.into()),
+            ("jangada", "dns-udp") => Call::Dns(self.body.clone(), Transport::Udp),
+            ("jangada", "dns-tcp") => Call::Dns(self.body.clone(), Transport::Tcp),
             ("agent", "maintenance") => self.maintenance(None)?,
             ("agent", "service" | "check") => return self.put_to_agent(endpoint, argument),
             _ => return Ok(None),
@@ -287,7 +306,7 @@ impl Request<'_> {
         let remove =
             |kind| id().map(|id| Call::Agent(Change::Remove { kind, node: self.node(), id }));
         let heartbeat = |status, output| {
-            let output = definitions::output(output);
+            let output = cut_output(output);
             id().map(|id| Call::Heartbeat(Heartbeat { node: self.node(), id, status, output }))
         };
         Ok(Some(match (subject, action) {
@@ -330,7 +349,8 @@ impl Request<'_> {
         &self,
         read: impl FnOnce(BodyParser<'_>, Fields<'_>) -> Result<T>,
     ) -> Result<T> {
-        let parser = BodyParser { origin: self.origin, settings: self.settings };
+        let parser =
+            BodyParser { origin: self.origin, settings: self.settings, allows_scripts: false };
         read(parser, Fields::of(&fields::parse(self.body)?, "the body")?)
     }
 }

@@ -1,11 +1,14 @@
 //! Answers the requests about the cluster itself, which need no transaction.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use jangada_ops::membership::{Connection, Member};
 use jangada_ops::{Cluster, Url};
 use serde_json::{Value, json};
 
+use crate::error::Result;
+use crate::filter::{Filter, shapes};
+use crate::member::peer_address;
 use crate::settings::Settings;
 use crate::state::records::{Node, uuid};
 
@@ -19,12 +22,13 @@ const ALIVE: u8 = 1;
 const FAILED: u8 = 4;
 
 /// A request for information about the cluster.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Report {
+#[derive(Debug)]
+pub(crate) enum Report {
     Datacenters,
     Leader,
     Peers,
-    Members,
+    /// The members that match this filter.
+    Members(String),
     Version,
     /// `/v1/agent/self`, which describes the agent that a client at this address expects on its
     /// host.
@@ -33,7 +37,7 @@ pub(super) enum Report {
 
 impl Report {
     /// Returns the body of the response.
-    pub(super) fn of(self, cluster: &impl Cluster, settings: &Settings) -> Value {
+    pub(super) fn of(self, cluster: &impl Cluster, settings: &Settings) -> Result<Value> {
         let datacenter = &settings.datacenter;
         let leader = || {
             let id = cluster.status().leader;
@@ -44,7 +48,7 @@ impl Report {
                 .map(address_of)
                 .unwrap_or_default()
         };
-        match self {
+        Ok(match self {
             Report::Datacenters => json!([datacenter]),
             Report::Leader => leader().into(),
             Report::Peers => cluster
@@ -53,14 +57,17 @@ impl Report {
                 .filter(|member| !member.is_learner)
                 .map(address_of)
                 .collect(),
-            Report::Members => {
-                cluster.members().iter().map(|member| server(member, datacenter)).collect()
+            Report::Members(filter) => {
+                let mut all =
+                    Vec::from_iter(cluster.members().iter().map(|own| server(own, datacenter)));
+                Filter::parse(&filter, &shapes::MEMBER)?.retain(&mut all, Value::clone)?;
+                all.into()
             }
             Report::Version => {
                 json!({"HumanVersion": VERSION, "SHA": "", "BuildDate": "", "FIPS": ""})
             }
             Report::Agent(address) => agent(&Node::of_agent(address), &leader(), settings),
-        }
+        })
     }
 }
 
@@ -76,12 +83,7 @@ fn address_of(member: &Member) -> String {
 
 /// Renders a member of the cluster as a Consul server in `/v1/agent/members`.
 fn server(member: &Member, datacenter: &str) -> Value {
-    let url = url_of(member);
-    let address = match url.as_ref().map(Url::host) {
-        Some("localhost") => Ipv4Addr::LOCALHOST.to_string(),
-        host => host.unwrap_or_default().to_owned(),
-    };
-    let port = url.map_or(0, |url| url.port());
+    let (address, port) = peer_address(member).unwrap_or_default();
     let tags = json!({
         "role": "consul",
         "dc": datacenter,
@@ -115,7 +117,7 @@ fn gossip_member(name: &str, address: &str, port: u16, tags: &Value, status: u8)
 
 /// Renders the parts of `/v1/agent/self` that clients read. A port of -1 means that the listener is
 /// disabled.
-fn agent(node: &Node, leader: &str, settings: &Settings) -> Value {
+pub(crate) fn agent(node: &Node, leader: &str, settings: &Settings) -> Value {
     let Settings { datacenter, domain, .. } = settings;
     let tags =
         json!({"role": "node", "dc": datacenter, "build": format!("{VERSION}:"), "id": node.id});

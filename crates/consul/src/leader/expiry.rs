@@ -13,9 +13,9 @@ use super::{INTERVAL, pause_after};
 use crate::error::Result;
 use crate::member::{Member, Work, work};
 use crate::state::paths::{ALIVE, DELAYS, NODES, SESSIONS, TIMERS};
-use crate::state::records::{Check, Node, Status};
+use crate::state::records::{Check, Node, Source, Status};
 use crate::state::sessions::Session;
-use crate::state::{catalog, kv, sessions, timers};
+use crate::state::{agents, catalog, kv, sessions, timers};
 use crate::storage::{Span, Transaction};
 
 /// How often ended lock-delays and abandoned nodes are removed. They only take space, so there is
@@ -91,6 +91,7 @@ fn end_timer(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
     if !timers::has_expired(txn, path)? {
         return Ok(());
     }
+    txn.use_reserve();
     if path.starts_with(SESSIONS) {
         // That stops the timer once no lock is left, which may take further passes.
         if let Some(session) = txn.record::<Session>(path)? {
@@ -100,7 +101,8 @@ fn end_timer(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
         txn.record::<Check>(path)?.filter(|check| check.status != Status::Critical)
     {
         let status = Status::Critical;
-        let output = "TTL expired".to_owned();
+        let is_lease = matches!(check.source, Source::Lease { .. });
+        let output = if is_lease { agents::LEASE_ENDED } else { "TTL expired" }.to_owned();
         catalog::save_check(txn, &Check { status, output, ..check.value })?;
     }
     timers::stop(txn, path)

@@ -7,13 +7,15 @@
 //! lead do no harm.
 
 mod expiry;
-mod probes;
 mod schedule;
+mod witnesses;
 
 use std::time::Duration;
 
 pub(crate) use expiry::expire;
 pub(crate) use schedule::probe;
+pub(crate) use witnesses::Witnesses;
+pub use witnesses::{CallLeader, WITNESS_TAG};
 
 /// How often the leader looks for changes in the store. If there are none, a look costs about a
 /// microsecond.

@@ -12,61 +12,67 @@
 //!   within its 10 s, so that the probes do not all run at once.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jangada_store::MemberApi;
-use tokio::task::JoinSet;
 
-use super::probes::{Outcome, Prober};
+use super::witnesses::{self, CallLeader, Witnesses};
 use super::{INTERVAL, pause_after};
+use crate::checks::{FIRST_PROBE_WITHIN, Outcome, Pace, Prober, Runner, Streak, Task};
 use crate::error::Result;
-use crate::member::{Consistency, Member, work};
-use crate::state::catalog;
-use crate::state::paths::{CHECKS, Kind};
+use crate::member::{Consistency, Member, Warnings, work};
+use crate::state::paths::CHECKS;
 use crate::state::records::{Check, Probe, Source, Status};
+use crate::state::{catalog, removals};
 use crate::storage::{Span, Stored};
 
-/// The longest delay before the first probe of a new check. It is short, because a new check is
-/// critical by default, and so keeps its instance out of DNS.
-const FIRST_PROBE_WITHIN: Duration = Duration::from_millis(500);
-
-/// The fewest critical probed checks that count as an outage (see
-/// [`Schedule::deregister_critical_instances`]). Without a minimum, one dead instance in a catalog
-/// of one would count as an outage.
-const OUTAGE_FAILURES_MIN: usize = 3;
-
-/// The longest time by which an outage delays a deregistration, so that dead instances cannot pile
-/// up.
-const OUTAGE_MAX: Duration = Duration::from_secs(60 * 60);
+/// The shortest interval between the probes of a removed instance. Most never return.
+const REMOVED_INTERVAL_MIN: Duration = Duration::from_secs(5);
 
 /// A check, with the state that the leader keeps for it in memory.
 struct TrackedCheck {
     check: Stored<Check>,
     /// Since when this leader has seen the check critical, or `None` if it is not critical.
     critical_since: Option<Duration>,
-    /// The task that probes, which is aborted when this set is dropped. The set is empty for a
-    /// check that is not probed.
-    task: JoinSet<()>,
+    /// The task that probes, if the check has a probe.
+    task: Option<Task>,
 }
 
-/// Runs a new [`Schedule`] for each term in which this member leads. Never returns.
-pub(crate) async fn probe<B: MemberApi>(member: Arc<Member<B>>) {
-    let prober = Arc::new(Prober::new(Arc::clone(&member.settings)));
-    loop {
-        if let Some(term) = member.leads_in() {
-            let member = Arc::clone(&member);
-            let prober = Arc::clone(&prober);
-            Schedule { member, prober, term, checks: BTreeMap::new() }.run().await;
+/// What the probes of a member share.
+struct Probing<B> {
+    runner: Arc<Runner<B>>,
+    witnesses: Arc<Witnesses>,
+    overruled: Warnings,
+}
+
+/// Runs a new [`Schedule`] for each term in which this member leads, and serves as a witness in the
+/// others. Never returns.
+pub(crate) async fn probe<B: MemberApi>(
+    member: Arc<Member<B>>,
+    witnesses: Arc<Witnesses>,
+    prober: Arc<dyn Prober>,
+    call_leader: CallLeader,
+) {
+    let runner = Arc::new(Runner::new(member.api.clone(), prober, Arc::clone(&member.metrics)));
+    let probing = Arc::new(Probing { runner, witnesses, overruled: Warnings::default() });
+    let lead = async {
+        loop {
+            if let Some(term) = member.leads_in() {
+                let (member, probing) = (Arc::clone(&member), Arc::clone(&probing));
+                Schedule { member, probing, term, checks: BTreeMap::new() }.run().await;
+            }
+            member.api.pause(INTERVAL).await;
         }
-        member.api.pause(INTERVAL).await;
-    }
+    };
+    tokio::join!(lead, witnesses::testify(&member, &probing.runner, call_leader));
 }
 
 /// Tracks all checks during one term of leadership. Dropping it stops their probes.
 struct Schedule<B> {
     member: Arc<Member<B>>,
-    prober: Arc<Prober>,
+    probing: Arc<Probing<B>>,
     term: u64,
     /// The checks by their paths.
     checks: BTreeMap<String, TrackedCheck>,
@@ -85,7 +91,7 @@ impl<B: MemberApi> Schedule<B> {
             let has_changed = seen == 0 || span.has_changed(&api.store().read(), seen);
             if !has_changed || self.read_changes(seen).await.is_ok() {
                 seen = revision;
-                self.deregister_critical_instances().await;
+                self.remove_overdue().await;
             }
             api.pause(pause_after(api.now().saturating_sub(began))).await;
         }
@@ -121,9 +127,11 @@ impl<B: MemberApi> Schedule<B> {
     /// Returns the state for a new or changed check, given its previous state `old`.
     ///
     /// The probe task keeps running unless the check's source has changed. A check that was removed
-    /// and registered again has a new create index, and inherits nothing.
+    /// or has come back inherits nothing.
     fn update(&self, old: Option<TrackedCheck>, check: Stored<Check>) -> TrackedCheck {
-        let old = old.filter(|old| old.check.create_index == check.create_index);
+        let old = old.filter(|old| {
+            (old.check.create_index, old.check.removed_ms) == (check.create_index, check.removed_ms)
+        });
         let since = old.as_ref().and_then(|old| old.critical_since);
         let critical_since =
             (check.status == Status::Critical).then(|| since.unwrap_or(self.member.api.now()));
@@ -131,67 +139,61 @@ impl<B: MemberApi> Schedule<B> {
         {
             return TrackedCheck { check, critical_since, task };
         }
-        let mut task = JoinSet::new();
+        let mut task = None;
         if let Source::Probe(probe) = &check.source {
-            let member = Arc::clone(&self.member);
-            let prober = Arc::clone(&self.prober);
-            let path = check.path();
-            let probe = probe.clone();
-            let is_new = check.output.is_empty();
-            task.spawn(ProbeTask { member, prober, term: self.term, path, probe }.run(is_new));
+            let (member, probing) = (Arc::clone(&self.member), Arc::clone(&self.probing));
+            let (path, owner, probe) = (check.path(), check.owner_of_probes(), probe.clone());
+            let least = check.removed_ms.map_or(Duration::ZERO, |_| REMOVED_INTERVAL_MIN);
+            let interval = probe.interval().max(least);
+            // A new leader spreads its probes over their intervals.
+            let spread = if check.output.is_empty() { FIRST_PROBE_WITHIN } else { interval };
+            let probes = ProbeTask { member, probing, term: self.term, path, owner, probe };
+            task = Some(self.probing.runner.spawn(probes.run(spread, interval)));
         }
         TrackedCheck { check, critical_since, task }
     }
 
-    /// Deregisters each instance that has a check which has been critical for longer than its
-    /// `DeregisterCriticalServiceAfter`.
-    ///
-    /// If most probes fail, the fault is more likely in the leader's network than in the instances,
-    /// and a healthy instance would not register again by itself. So during such an *outage*, a
-    /// probed check gets [`OUTAGE_MAX`] of extra time.
-    ///
-    /// For example, ten instances have one probed check each, and a limit of one minute. If two
-    /// checks turn critical, their instances go after that minute. If six do, their instances stay
-    /// for 61 minutes, or until at most five checks are critical. TTL checks never get extra time.
-    async fn deregister_critical_instances(&self) {
-        let probed = || self.checks.values().filter(|tracked| !tracked.task.is_empty());
-        let failing = probed().filter(|tracked| tracked.critical_since.is_some()).count();
-        let is_outage = failing >= OUTAGE_FAILURES_MIN && 2 * failing > probed().count();
-        for (path, TrackedCheck { check, critical_since, task }) in &self.checks {
-            let Some((since, after_ms)) = critical_since.zip(check.deregister_after_ms) else {
-                continue;
+    /// Removes each instance that has a check which has been critical for longer than its
+    /// `DeregisterCriticalServiceAfter`, and each node whose agent is long gone. Deletes the
+    /// removed instances that have not returned in time.
+    async fn remove_overdue(&self) {
+        let (now, time_ms) = (self.member.api.now(), self.member.api.time_ms());
+        for (path, TrackedCheck { check, critical_since, .. }) in &self.checks {
+            let is_lease = matches!(check.source, Source::Lease { .. });
+            let is_due = match (check.removed_ms, critical_since.zip(check.deregister_after_ms)) {
+                (Some(at_ms), _) => {
+                    Duration::from_millis(time_ms.saturating_sub(at_ms)) >= removals::RETURN_WITHIN
+                }
+                (None, Some((since, after_ms))) => now >= since + Duration::from_millis(after_ms),
+                (None, None) => false,
             };
-            let grace = if is_outage && !task.is_empty() { OUTAGE_MAX } else { Duration::ZERO };
-            if check.service_id.is_empty()
-                || self.member.api.now() < since + Duration::from_millis(after_ms) + grace
-            {
+            if !is_due || check.service_id.is_empty() && !is_lease {
                 continue;
             }
-            let path = path.clone();
-            let revision = check.modify_index;
+            let (path, revision) = (path.clone(), check.modify_index);
             let remove = work(move |txn| {
-                // The instance stays if its check has changed since the leader read it.
+                // Everything stays if the check has changed since the leader read it.
                 let check =
                     txn.record::<Check>(&path)?.filter(|check| check.modify_index == revision);
-                let Some(Check { node, service_id: id, .. }) = check.map(|check| check.value)
-                else {
-                    return Ok(false);
-                };
-                catalog::Change::RemoveIfExists { kind: Kind::Service, node, id }
-                    .run(txn)
-                    .map(|()| true)
+                let Some(check) = check else { return Ok(false) };
+                txn.use_reserve();
+                match is_lease {
+                    true => catalog::Change::RemoveNode(check.value.node).run(txn)?,
+                    false => removals::remove(txn, &check)?,
+                }
+                Ok(true)
             });
+            let Check { node, service_id, id, removed_ms, .. } = &check.value;
             match self.member.write(&self.member.itself, &remove).await {
-                Ok((true, _)) => {
-                    let Check { node, service_id, id, .. } = &check.value;
+                Ok((true, _)) if removed_ms.is_none() => {
                     tracing::info!(
                         node,
                         service_id,
                         check = id,
-                        "deregistered a critical instance"
+                        "deregistered what stays critical"
                     );
                 }
-                Ok((false, _)) => {}
+                Ok(_) => {}
                 Err(_) => return,
             }
         }
@@ -201,42 +203,76 @@ impl<B: MemberApi> Schedule<B> {
 /// The task that probes one check, during one term.
 struct ProbeTask<B> {
     member: Arc<Member<B>>,
-    prober: Arc<Prober>,
+    probing: Arc<Probing<B>>,
     term: u64,
     path: String,
+    /// The party in whose turns the probes run.
+    owner: String,
     probe: Probe,
 }
 
 impl<B: MemberApi> ProbeTask<B> {
-    /// Probes at the check's interval until the task is aborted. `is_new` says that the check has
-    /// no output yet, so its first probe should come soon.
-    async fn run(self, is_new: bool) {
-        let interval = Duration::from_millis(self.probe.interval_ms);
-        // A new leader spreads its probes over their intervals.
-        let spread = if is_new { FIRST_PROBE_WITHIN } else { interval };
-        tokio::time::sleep(spread.mul_f64(fastrand::f64())).await;
+    /// Probes at `interval` until the task is aborted, beginning at some time within `spread`.
+    async fn run(self, spread: Duration, interval: Duration) {
+        self.probing.runner.spread_over(spread).await;
         // This leader may probe no network, although another member has accepted the check. The
         // fault is in the flags and not in the target, so the check keeps its status.
         while self.member.settings.check_networks.is_empty() {
             self.member
                 .warn_of_failed_update(&"it has no --consul-check-networks; give it the flag");
-            tokio::time::sleep(interval).await;
+            self.member.api.pause(interval).await;
         }
-        let mut streak = Streak::new(&self.probe);
+        let (mut streak, mut pace) = (Streak::new(&self.probe), Pace::Quick);
         loop {
-            self.member.metrics.probes.increment();
-            if let Some(Outcome { status, output }) = self.prober.run(&self.probe).await {
+            if let Some(Outcome { status, output }) =
+                Box::pin(self.confirmed_outcome(&mut pace)).await
+            {
                 streak.add(status);
                 // A failed write needs no retry, because the next probe finds the same difference.
-                let recorded = self.record(streak, output).await;
+                let recorded = Box::pin(self.record(streak, output)).await;
                 recorded.unwrap_or_else(|error| self.member.warn_of_failed_update(&error));
             }
-            tokio::time::sleep(interval).await;
+            self.member.api.pause(interval).await;
         }
     }
 
-    /// Writes a probe's result if it changes the check's status. It also writes the first output of
-    /// a check that is not passing, so that a new check shows why it stays critical.
+    /// Probes, and asks the witnesses if that fails. They are also asked halfway to the timeout, or
+    /// a dead host would take two timeouts to fail.
+    async fn confirmed_outcome(&self, pace: &mut Pace) -> Option<Outcome> {
+        let (api, timeout) = (&self.member.api, self.probe.timeout());
+        let succeeds =
+            |own: &Option<Outcome>| own.as_ref().is_some_and(|own| own.status != Status::Critical);
+        let mut probing = pin!(self.probing.runner.run(&self.owner, &self.probe, pace));
+        let mut asking = pin!(self.probing.witnesses.ask(api, &self.path, timeout));
+        let own = match api.within(timeout / 2, &mut probing).await {
+            Some(own) => own,
+            None => tokio::select! {
+                biased;
+                own = &mut probing => own,
+                success = &mut asking => return match success {
+                    Some(success) => Some(self.overruled_by(success)),
+                    None => probing.await,
+                },
+            },
+        };
+        if succeeds(&own) {
+            return own;
+        }
+        asking.await.map(|success| self.overruled_by(success)).or(own)
+    }
+
+    fn overruled_by(&self, success: Outcome) -> Outcome {
+        self.member.metrics.overruled_probes.increment();
+        if self.probing.overruled.is_due(self.member.api.now()) {
+            tracing::warn!(
+                probe = %self.probe,
+                "another member reaches a service, and this leader does not; check its routes"
+            );
+        }
+        success
+    }
+
+    /// Writes a probe's result if it changes the check.
     async fn record(&self, streak: Streak, output: String) -> Result<()> {
         let path = self.path.clone();
         let source = Source::Probe(self.probe.clone());
@@ -244,14 +280,9 @@ impl<B: MemberApi> ProbeTask<B> {
             let Some(old) = txn.record::<Check>(&path)?.filter(|old| old.source == source) else {
                 return Ok(false);
             };
-            let status = streak.status_after(old.status);
-            let is_first_output =
-                old.output.is_empty() && status != Status::Passing && status == streak.result;
-            let must_write = status != old.status || is_first_output;
-            if must_write {
-                catalog::save_check(txn, &Check { status, output: output.clone(), ..old.value })?;
-            }
-            Ok(must_write)
+            let Some(check) = streak.update(&old, &output) else { return Ok(false) };
+            txn.use_reserve();
+            catalog::save_check(txn, &check).map(|()| true)
         });
         let caller = &self.member.itself;
         // Most probes change nothing. A local dry run finds that out without a read barrier.
@@ -265,89 +296,5 @@ impl<B: MemberApi> ProbeTask<B> {
             self.member.write(caller, &change).await?;
         }
         Ok(())
-    }
-}
-
-/// Counts a check's successes or failures in a row, so that its status changes only after enough of
-/// them. A warning counts as a success, as in Consul.
-///
-/// For example, with `until_warning` 1 and `until_critical` 3, a passing check becomes a warning at
-/// the first failure, and critical at the third in a row.
-#[derive(Clone, Copy)]
-struct Streak {
-    /// The last result.
-    result: Status,
-    /// The number of successes, or of failures, in a row up to the last result.
-    length: u32,
-    until_passing: u32,
-    until_warning: u32,
-    until_critical: u32,
-}
-
-impl Streak {
-    fn new(probe: &Probe) -> Streak {
-        Streak {
-            result: Status::Passing,
-            length: 0,
-            until_passing: probe.successes_before_passing,
-            until_warning: probe.failures_before_warning,
-            until_critical: probe.failures_before_critical,
-        }
-    }
-
-    /// Extends the streak by `result`, or starts a new streak if success has turned into failure or
-    /// back.
-    fn add(&mut self, result: Status) {
-        let continues = (result == Status::Critical) == (self.result == Status::Critical);
-        self.length = if continues { self.length.saturating_add(1) } else { 1 };
-        self.result = result;
-    }
-
-    /// Returns the new status of a check whose stored status is `status`.
-    ///
-    /// A failure never improves the status. Otherwise a new leader, which counts failures from
-    /// zero, would turn a critical check into a warning.
-    fn status_after(self, status: Status) -> Status {
-        match self.result {
-            Status::Critical if self.length >= self.until_critical => Status::Critical,
-            Status::Critical if self.length >= self.until_warning => status.max(Status::Warning),
-            Status::Passing | Status::Warning if self.length >= self.until_passing => self.result,
-            _ => status,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Status::{Critical, Passing, Warning};
-    use super::*;
-
-    /// Feeds results to a check that starts at `status`. Each step has a probe's result, and the
-    /// status that is expected after it.
-    fn check(mut status: Status, steps: &[(Status, Status)]) {
-        let until_passing = 2;
-        let until_warning = 1;
-        let until_critical = 3;
-        let mut streak =
-            Streak { result: Passing, length: 0, until_passing, until_warning, until_critical };
-        for (at, (result, expect)) in steps.iter().enumerate() {
-            streak.add(*result);
-            status = streak.status_after(status);
-            assert_eq!(status, *expect, "step {at}");
-        }
-    }
-
-    #[test]
-    fn the_status_follows_only_enough_results_in_a_row() {
-        check(Passing, &[(Critical, Warning), (Critical, Warning), (Critical, Critical)]);
-        check(
-            Critical,
-            &[(Passing, Critical), (Critical, Critical), (Passing, Critical), (Passing, Passing)],
-        );
-    }
-
-    #[test]
-    fn the_first_failure_under_a_new_leader_leaves_a_check_critical() {
-        check(Critical, &[(Critical, Critical)]);
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use jangada_kv::KvError;
-use jangada_listen::{Limiter, Limits, Resource, ResponseMemory, Share};
+use jangada_listen::{Limiter, Limits, Resource, ResponseMemory, Share, ShutdownSignal};
 use jangada_ops::audit::AuditLog;
 use jangada_ops::{RequestError, Startup};
 use jangada_store::MemberApi;
@@ -38,8 +38,7 @@ const RUNS_MAX: usize = 16;
 /// allows for several elections at the default timeout.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 
-/// The least time between two warnings that the leader cannot update checks or sessions. Every
-/// probe could cause one, which would flood the log.
+/// The least time between two warnings of a kind. Every probe could cause one.
 const WARNING_INTERVAL_MS: u64 = 30_000;
 
 /// The state that the requests and the background tasks of a member share.
@@ -60,13 +59,44 @@ pub(crate) struct Member<B> {
     /// Wakes the blocking queries when the member becomes cut off, because they would hear of no
     /// further change.
     cut_off: Notify,
-    /// The earliest time for the next warning, in milliseconds of this member's clock.
-    quiet_until_ms: AtomicU64,
+    failed_updates: Warnings,
 }
 
 impl<B> std::fmt::Debug for Member<B> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Member").field("settings", &self.settings).finish_non_exhaustive()
+    }
+}
+
+/// A process that serves Consul's clients: a member, or an agent.
+pub(crate) trait Server: Send + Sync + 'static {
+    fn settings(&self) -> &Settings;
+
+    fn shutdown(&self) -> &ShutdownSignal;
+}
+
+impl<B: MemberApi> Server for Member<B> {
+    fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    fn shutdown(&self) -> &ShutdownSignal {
+        self.api.shutdown()
+    }
+}
+
+/// Limits one kind of warning to one in [`WARNING_INTERVAL_MS`].
+#[derive(Default)]
+pub(crate) struct Warnings {
+    quiet_until_ms: AtomicU64,
+}
+
+impl Warnings {
+    /// Whether to log the warning `now`.
+    pub(crate) fn is_due(&self, now: Duration) -> bool {
+        let now_ms = now.as_millis() as u64;
+        let next = |until_ms| (until_ms <= now_ms).then_some(now_ms + WARNING_INTERVAL_MS);
+        self.quiet_until_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }
 }
 
@@ -128,7 +158,7 @@ impl<B: MemberApi> Member<B> {
             leader_seen_ms,
             is_cut_off: AtomicBool::new(false),
             cut_off: Notify::new(),
-            quiet_until_ms: AtomicU64::new(0),
+            failed_updates: Warnings::default(),
         }
     }
 
@@ -157,12 +187,14 @@ impl<B: MemberApi> Member<B> {
         self.api.status().leader.is_none().then(|| self.api.now().saturating_sub(seen()))
     }
 
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Ordering::Relaxed)
+    }
+
     /// Logs why the leader cannot update checks or sessions, at most once in
     /// [`WARNING_INTERVAL_MS`].
     pub(crate) fn warn_of_failed_update(&self, reason: &dyn std::fmt::Display) {
-        let now_ms = self.api.now().as_millis() as u64;
-        if self.quiet_until_ms.load(Ordering::Relaxed) <= now_ms {
-            self.quiet_until_ms.store(now_ms + WARNING_INTERVAL_MS, Ordering::Relaxed);
+        if self.failed_updates.is_due(self.api.now()) {
             tracing::warn!(%reason, "the leader cannot update Consul's checks or sessions");
         }
     }
@@ -277,4 +309,11 @@ fn run_once<T>(
     let result = result.and_then(|result| txn.check_budget().map(|()| result));
     let plan = txn.finish();
     (result, plan, budget)
+}
+
+/// Returns the host and the port of a member's first peer URL.
+pub(crate) fn peer_address(member: &jangada_ops::membership::Member) -> Option<(String, u16)> {
+    let url: jangada_ops::Url = member.peer_urls.first()?.parse().ok()?;
+    let host = if url.host() == "localhost" { "127.0.0.1" } else { url.host() };
+    Some((host.to_owned(), url.port()))
 }

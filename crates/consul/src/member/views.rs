@@ -62,6 +62,8 @@ pub(crate) struct View {
     revision: i64,
     /// The auth revision at which the user's roles were checked.
     auth_version: u64,
+    /// A compaction can raise the index, which must not differ from that of a new view.
+    compaction_generation: u64,
     /// The keys that the answer was computed from.
     spans: Spans,
     /// The newest revision up to which the spans are known to be unchanged.
@@ -92,6 +94,7 @@ impl View {
         let guard = store.read();
         let verified = self.verified.load(Ordering::Relaxed);
         let is_current = store.auth_version() == self.auth_version
+            && guard.compaction_generation() == self.compaction_generation
             && (guard.revision() == verified || !self.spans.have_changed(&guard, verified));
         if is_current {
             self.verified.store(guard.revision(), Ordering::Relaxed);
@@ -184,6 +187,7 @@ impl<B: MemberApi> Member<B> {
             return Ok(view);
         }
         self.metrics.renders.increment();
+        let compaction_generation = store.read().compaction_generation();
         let owned_key = Arc::clone(key);
         let settings = Arc::clone(&self.settings);
         let (answer, plan) =
@@ -199,7 +203,15 @@ impl<B: MemberApi> Member<B> {
         };
         let auth_version = plan.auth_version;
         let verified = AtomicI64::new(revision);
-        let view = Arc::new(View { answer, index, revision, auth_version, spans, verified });
+        let view = Arc::new(View {
+            answer,
+            index,
+            revision,
+            auth_version,
+            compaction_generation,
+            spans,
+            verified,
+        });
         if is_cached {
             self.views.cache.insert(Arc::clone(key), Arc::clone(&view));
         }

@@ -1,4 +1,7 @@
-//! Answers the reads of `/v1/agent/`, which show the caller's node as if an agent ran there.
+//! Answers the reads of `/v1/agent/`, which show the caller's node. A member answers them from the
+//! catalog, and an agent from its own units.
+
+use std::rc::Rc;
 
 use http::{HeaderValue, StatusCode};
 use serde::Serialize;
@@ -6,19 +9,73 @@ use serde_json::{Value, json};
 
 use super::catalog::{ShownCheck, Tags, instances_of_node};
 use super::json::{Array, Object};
-use super::{Answer, NodeFilter, Page, Subject, json};
+use super::{Answer, NodeFilter, Page, Query, Subject, json};
 use crate::error::Result;
+use crate::filter::Filter;
+use crate::state::agents::Unit;
 use crate::state::catalog::{all_on_node, find};
 use crate::state::paths::{self, Kind};
 use crate::state::records::{Check, Instance, Source, Status};
-use crate::storage::{Right, Transaction};
+use crate::storage::{Right, Stored, Transaction};
+
+/// Answers a read of an agent's own `units`. Returns `None` if `query` needs the catalog.
+pub(crate) fn answer_from_units(
+    query: &Query,
+    units: &[&Unit],
+    datacenter: &str,
+) -> Result<Option<Page>> {
+    let shown = |unit: &&Unit| -> Vec<ShownCheck> {
+        let tags: Rc<[String]> = unit.instance.iter().flat_map(|own| own.tags.clone()).collect();
+        let checks = unit.checks.values().cloned().map(Stored::unstored);
+        checks.map(|check| ShownCheck { check, tags: Rc::clone(&tags) }).collect()
+    };
+    let page = match query.split()? {
+        (Query::AgentServices(_), filter) => {
+            let instances = units.iter().flat_map(|unit| &unit.instance).collect();
+            render_services(None, &filter, instances, datacenter)
+        }
+        (Query::AgentChecks(_), filter) => {
+            render_checks(None, &filter, units.iter().flat_map(shown).collect())
+        }
+        (Query::AgentHealth { of, is_text, .. }, _) => {
+            let of_node = || units.iter().filter(|unit| unit.instance.is_none()).flat_map(shown);
+            let found = units.iter().filter_map(|unit| {
+                let instance = unit.instance.as_ref().filter(|instance| of.selects(instance))?;
+                let checks: Vec<_> = shown(unit).into_iter().chain(of_node()).collect();
+                Some((instance, Health::worst(checks.iter().map(|shown| &shown.check)), checks))
+            });
+            render_health(None, &Vec::from_iter(found), of, *is_text, datacenter)
+        }
+        _ => return Ok(None),
+    };
+    page.map(Some)
+}
+
+/// Returns a page of JSON, within the budget of the transaction if there is one.
+fn render(txn: Option<&mut Transaction<'_>>, value: &impl Serialize) -> Result<Page> {
+    txn.map_or_else(|| Ok(Page::json(value)), |txn| Page::render(txn, value))
+}
 
 /// Returns the node's instances, in an object by their IDs.
-pub(super) fn services(txn: &mut Transaction<'_>, node: &str, datacenter: &str) -> Result<Page> {
+pub(super) fn services(
+    txn: &mut Transaction<'_>,
+    filter: &Filter,
+    node: &str,
+    datacenter: &str,
+) -> Result<Page> {
     let instances = instances_of_node(txn, node)?;
-    let by_id =
-        instances.iter().map(|instance| (&instance.id, json::agent_instance(instance, datacenter)));
-    Page::render(txn, &Object(by_id))
+    render_services(Some(txn), filter, instances.iter().map(|own| &own.value).collect(), datacenter)
+}
+
+fn render_services(
+    txn: Option<&mut Transaction<'_>>,
+    filter: &Filter,
+    mut instances: Vec<&Instance>,
+    datacenter: &str,
+) -> Result<Page> {
+    let fields = |instance: &&Instance| json::agent_instance(instance, datacenter);
+    filter.retain(&mut instances, fields)?;
+    render(txn, &Object(instances.iter().map(|instance| (&instance.id, fields(instance)))))
 }
 
 /// Returns one instance of the node. Clients wait for its changes by `ContentHash` instead of an
@@ -37,10 +94,29 @@ pub(super) fn service(
 }
 
 /// Returns the node's checks, including those of its instances, in an object by their IDs.
-pub(super) fn checks(txn: &mut Transaction<'_>, node: &str) -> Result<Page> {
-    let checks = all_on_node(txn, Kind::Check, node)?;
+pub(super) fn checks(txn: &mut Transaction<'_>, filter: &Filter, node: &str) -> Result<Page> {
+    let mut checks = all_on_node::<Check>(txn, Kind::Check, node)?;
+    checks.retain(|check| !matches!(check.source, Source::Lease { .. }));
     let shown = Tags::default().show(txn, checks, &NodeFilter::default())?;
-    Page::render(txn, &Object(shown.iter().map(|shown| (&shown.check.id, shown))))
+    render_checks(Some(txn), filter, shown)
+}
+
+fn render_checks(
+    txn: Option<&mut Transaction<'_>>,
+    filter: &Filter,
+    mut shown: Vec<ShownCheck>,
+) -> Result<Page> {
+    filter.retain(&mut shown, ShownCheck::render)?;
+    render(txn, &Object(shown.iter().map(|shown| (&shown.check.id, shown))))
+}
+
+impl Subject {
+    fn selects(&self, instance: &Instance) -> bool {
+        match self {
+            Subject::Id(id) => instance.id == *id,
+            Subject::Name(name) => instance.service == *name,
+        }
+    }
 }
 
 /// The health of an instance, ordered from best to worst. Maintenance is worse than any status.
@@ -51,11 +127,12 @@ enum Health {
 }
 
 impl Health {
-    fn of(check: &Check) -> Health {
-        match check.source {
+    fn worst<'a>(checks: impl Iterator<Item = &'a Stored<Check>>) -> Health {
+        let each = checks.map(|check| match check.source {
             Source::Maintenance => Health::Maintenance,
             _ => Health::Checked(check.status),
-        }
+        });
+        each.max().unwrap_or(Health::Checked(Status::Passing))
     }
 
     fn name(self) -> &'static str {
@@ -94,22 +171,26 @@ pub(super) fn health(
     is_text: bool,
     datacenter: &str,
 ) -> Result<Page> {
-    let is_selected = |instance: &Instance| match subject {
-        Subject::Id(id) => instance.id == *id,
-        Subject::Name(name) => instance.service == *name,
-    };
-    let mut worst = None;
     let mut found = Vec::new();
     let mut tags = Tags::default();
     let instances = instances_of_node(txn, node)?;
-    for instance in instances.iter().filter(|instance| is_selected(instance)) {
+    for instance in instances.iter().filter(|instance| subject.selects(instance)) {
         let mut checks = txn.records::<Check>(&instance.checks())?;
         checks.extend(txn.records(&paths::checks_of("", node, ""))?);
-        let health = checks.iter().map(|check| Health::of(check)).max();
-        let health = health.unwrap_or(Health::Checked(Status::Passing));
-        worst = worst.max(Some(health));
-        found.push((instance, health, tags.show(txn, checks, &NodeFilter::default())?));
+        let health = Health::worst(checks.iter());
+        found.push((&instance.value, health, tags.show(txn, checks, &NodeFilter::default())?));
     }
+    render_health(Some(txn), &found, subject, is_text, datacenter)
+}
+
+fn render_health(
+    txn: Option<&mut Transaction<'_>>,
+    found: &[(&Instance, Health, Vec<ShownCheck>)],
+    subject: &Subject,
+    is_text: bool,
+    datacenter: &str,
+) -> Result<Page> {
+    let worst = found.iter().map(|(_, health, _)| *health).max();
     let status = worst.map_or(StatusCode::NOT_FOUND, Health::http_status);
     let reason = worst.map_or("not found", Health::name);
     let extra_header = Some(("x-consul-reason", HeaderValue::from_static(reason)));
@@ -122,9 +203,9 @@ pub(super) fn health(
         service: json::agent_instance(instance, datacenter),
     });
     let page = match subject {
-        Subject::Name(_) => Page::render(txn, &Array(reports))?,
+        Subject::Name(_) => render(txn, &Array(reports))?,
         Subject::Id(_) => match reports.next() {
-            Some(report) => Page::render(txn, &report)?,
+            Some(report) => render(txn, &report)?,
             None => Page::json(
                 &json!({"AggregatedStatus": "critical", "Service": null, "Checks": null}),
             ),

@@ -5,6 +5,8 @@
 //! the clients that block on it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once_with;
+use std::net::IpAddr;
 use std::rc::Rc;
 
 use serde::{Serialize, Serializer};
@@ -13,6 +15,7 @@ use serde_json::{Value, json};
 use super::json::{Array, Object};
 use super::{NodeFilter, Page, Selection, json};
 use crate::error::Result;
+use crate::filter::Filter;
 use crate::state::catalog::{all_on_node, may_check};
 use crate::state::paths::{self, CHECKS, Kind, NODES, SERVICES};
 use crate::state::records::{Check, Instance, Node, Status};
@@ -55,6 +58,25 @@ impl Entry {
     /// Returns the worst status of the checks of the instance and its node.
     pub(super) fn status(&self) -> Status {
         worst_status(&self.checks).max(self.host.status)
+    }
+
+    fn rendered_checks(&self) -> impl Iterator<Item = Value> + Clone {
+        let of_node = self.host.checks.iter().map(|check| json::check(check, &[]));
+        of_node.chain(self.checks.iter().map(|check| json::check(check, &self.instance.tags)))
+    }
+
+    /// Renders those parts of the entry in `/v1/health/service/` that `filter` tests.
+    fn parts(&self, filter: &Filter, datacenter: &str) -> impl Iterator<Item = Value> {
+        let tests = |name| filter.fields().any(|field| field == name);
+        let node = tests("Node").then(|| json!({"Node": json::node(&self.host.node, datacenter)}));
+        let service = tests("Service").then(|| json!({"Service": json::instance(&self.instance)}));
+        let no_checks =
+            (self.checks.is_empty() && self.host.checks.is_empty()).then(|| json!({"Checks": []}));
+        let checks = tests("Checks").then(|| self.rendered_checks()).into_iter().flatten();
+        [node, service, no_checks]
+            .into_iter()
+            .flatten()
+            .chain(checks.map(|check| json!({"Checks": [check]})))
     }
 }
 
@@ -132,17 +154,20 @@ pub(super) fn select(
 /// Answers `/v1/catalog/service/`.
 pub(super) fn instances(
     txn: &mut Transaction<'_>,
+    filter: &Filter,
     selection: &Selection,
     datacenter: &str,
 ) -> Result<Page> {
     let render = |entry: &Entry| json::catalog_entry(&entry.instance, &entry.host.node, datacenter);
-    let entries = select(txn, selection, Checks::Skip)?;
+    let mut entries = select(txn, selection, Checks::Skip)?;
+    filter.retain(&mut entries, render)?;
     Page::render(txn, &Array(entries.iter().map(render)))
 }
 
 /// Answers `/v1/health/service/`.
 pub(super) fn health(
     txn: &mut Transaction<'_>,
+    filter: &Filter,
     selection: &Selection,
     only_passing: bool,
     datacenter: &str,
@@ -156,31 +181,43 @@ pub(super) fn health(
     }
     let mut entries = select(txn, selection, Checks::Read)?;
     entries.retain(|entry| !only_passing || entry.status() == Status::Passing);
-    let rendered = entries.iter().map(|Entry { instance, host, checks }| {
-        let of_node = host.checks.iter().map(|check| json::check(check, &[]));
-        let own = checks.iter().map(|check| json::check(check, &instance.tags));
-        let node = json::node(&host.node, datacenter);
-        Health { checks: Array(of_node.chain(own)), node, service: json::instance(instance) }
+    filter.retain_if(&mut entries, |entry| filter.matches(entry.parts(filter, datacenter)))?;
+    let rendered = entries.iter().map(|entry| Health {
+        checks: Array(entry.rendered_checks()),
+        node: json::node(&entry.host.node, datacenter),
+        service: json::instance(&entry.instance),
     });
     Page::render(txn, &Array(rendered))
 }
 
 /// Returns the name of each service, with the tags of all its instances on the matching nodes.
-pub(super) fn services(txn: &mut Transaction<'_>, nodes: &NodeFilter) -> Result<Page> {
+pub(super) fn services(
+    txn: &mut Transaction<'_>,
+    filter: &Filter,
+    nodes: &NodeFilter,
+    datacenter: &str,
+) -> Result<Page> {
     let mut services = BTreeMap::<String, BTreeSet<String>>::new();
-    let mut admitted = BTreeMap::new();
+    let mut hosts = BTreeMap::new();
+    let reads_nodes =
+        !nodes.0.is_empty() || filter.fields().any(|field| !field.starts_with("Service"));
+    let no_node = Node::default();
     // The answer is small even for a large catalog, whose instances need not fit into memory.
     txn.for_each_record::<Instance>(SERVICES, |txn, instance| {
         if !may_read(txn, &instance)? {
             return Ok(0);
         }
-        let Instance { node, service, tags, .. } = instance.value;
         let mut kept_bytes = 0;
-        if !admitted.contains_key(&node) {
-            kept_bytes += TEXT_BYTES + node.len();
-            admitted.insert(node.clone(), nodes.admits(txn, &node)?);
+        if reads_nodes && !hosts.contains_key(&instance.node) {
+            kept_bytes += TEXT_BYTES + instance.node.len();
+            hosts.insert(instance.node.clone(), Host::read(txn, &instance.node, Checks::Skip)?);
         }
-        if admitted[&node] {
+        let node =
+            hosts.get(&instance.node).and_then(Option::as_ref).map_or(&no_node, |host| &host.node);
+        if nodes.matches(node)
+            && filter.matches(once_with(|| json::catalog_entry(&instance, node, datacenter)))?
+        {
+            let Instance { service, tags, .. } = instance.value;
             let known = services.entry(service).or_insert_with_key(|name| {
                 kept_bytes += SET_BYTES + name.len();
                 BTreeSet::new()
@@ -197,15 +234,17 @@ pub(super) fn services(txn: &mut Transaction<'_>, nodes: &NodeFilter) -> Result<
 
 pub(super) fn nodes(
     txn: &mut Transaction<'_>,
-    filter: &NodeFilter,
+    filter: &Filter,
+    wanted: &NodeFilter,
     datacenter: &str,
 ) -> Result<Page> {
     let mut nodes = Vec::new();
     for node in txn.records::<Node>(NODES)? {
-        if filter.matches(&node) && txn.may(Right::Read, &paths::node(&node.node))? {
+        if wanted.matches(&node) && txn.may(Right::Read, &paths::node(&node.node))? {
             nodes.push(node);
         }
     }
+    filter.retain(&mut nodes, |node| json::node(node, datacenter))?;
     Page::render(txn, &Array(nodes.iter().map(|node| json::node(node, datacenter))))
 }
 
@@ -218,7 +257,9 @@ pub(super) fn readable_node(txn: &mut Transaction<'_>, name: &str) -> Result<Opt
 /// Answers `/v1/catalog/node/` if `is_by_id` is set, and otherwise `/v1/catalog/node-services/`.
 pub(super) fn node(
     txn: &mut Transaction<'_>,
+    filter: &Filter,
     name: &str,
+    own: Option<IpAddr>,
     is_by_id: bool,
     datacenter: &str,
 ) -> Result<Page> {
@@ -228,12 +269,14 @@ pub(super) fn node(
         node: Value,
         services: S,
     }
-    let Some(node) = readable_node(txn, name)? else {
+    let implicit = || own.map(Node::of_agent).map(Stored::unstored);
+    let Some(node) = readable_node(txn, name)?.or_else(implicit) else {
         let nothing = if is_by_id { Value::Null } else { json!({"Node": null, "Services": null}) };
         return Ok(Page::json(&nothing));
     };
     let node = json::node(&node, datacenter);
-    let instances = instances_of_node(txn, name)?;
+    let mut instances = instances_of_node(txn, name)?;
+    filter.retain(&mut instances, json::instance)?;
     let rendered = instances.iter().map(json::instance);
     if is_by_id {
         let ids = instances.iter().map(|instance| &instance.id);
@@ -262,49 +305,63 @@ fn may_read(txn: &Transaction<'_>, instance: &Instance) -> Result<bool> {
 
 pub(super) fn checks_of_service(
     txn: &mut Transaction<'_>,
+    filter: &Filter,
     name: &str,
     nodes: &NodeFilter,
 ) -> Result<Page> {
     let checks = txn.records(&paths::checks_of_service(name))?;
-    render_checks(txn, checks, nodes)
+    render_checks(txn, filter, checks, nodes)
 }
 
-pub(super) fn checks_of_node(txn: &mut Transaction<'_>, name: &str) -> Result<Page> {
+pub(super) fn checks_of_node(
+    txn: &mut Transaction<'_>,
+    filter: &Filter,
+    name: &str,
+) -> Result<Page> {
     let mut checks = all_on_node(txn, Kind::Check, name)?;
     checks.extend(txn.record(&paths::node(name))?.as_ref().and_then(json::serf_health));
-    render_checks(txn, checks, &NodeFilter::default())
+    render_checks(txn, filter, checks, &NodeFilter::default())
 }
 
 /// Returns the checks whose status has the name `state`, or all checks if `state` is `any`.
 pub(super) fn checks_in_state(
     txn: &mut Transaction<'_>,
+    filter: &Filter,
     state: &str,
     nodes: &NodeFilter,
 ) -> Result<Page> {
     let mut checks = txn.records::<Check>(CHECKS)?;
     checks.extend(txn.records(NODES)?.iter().filter_map(json::serf_health));
     checks.retain(|check| state == "any" || check.status.name() == state);
-    render_checks(txn, checks, nodes)
+    render_checks(txn, filter, checks, nodes)
 }
 
 fn render_checks(
     txn: &mut Transaction<'_>,
+    filter: &Filter,
     checks: Vec<Stored<Check>>,
     nodes: &NodeFilter,
 ) -> Result<Page> {
-    let shown = Tags::default().show(txn, checks, nodes)?;
+    let mut shown = Tags::default().show(txn, checks, nodes)?;
+    filter.retain(&mut shown, ShownCheck::render)?;
     Page::render(txn, &shown)
 }
 
 /// A check with the tags of its instance, which all checks of that instance share.
 pub(super) struct ShownCheck {
     pub(super) check: Stored<Check>,
-    tags: Rc<[String]>,
+    pub(super) tags: Rc<[String]>,
+}
+
+impl ShownCheck {
+    pub(super) fn render(&self) -> Value {
+        json::check(&self.check, &self.tags)
+    }
 }
 
 impl Serialize for ShownCheck {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        json::check(&self.check, &self.tags).serialize(serializer)
+        self.render().serialize(serializer)
     }
 }
 

@@ -40,6 +40,18 @@ impl Endpoints {
         endpoints
     }
 
+    /// Returns the endpoints of servers that are not in the catalog, from their hosts and ports.
+    pub(crate) fn of_servers(servers: &[(String, u16)], settings: &Settings) -> Endpoints {
+        let target = |(host, port): &(String, u16)| {
+            let address = host.parse().ok();
+            let name =
+                address.map_or_else(|| name_of(host), |address| hex_name(address, settings))?;
+            Some((SRV::new(1, 1, *port, name), address))
+        };
+        let targets = servers.iter().filter_map(target).collect();
+        Endpoints { targets, ..Endpoints::of_addresses(servers.iter().map(|(host, _)| &**host)) }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.v4.is_empty() && self.v6.is_empty() && self.hosts.is_empty()
     }
@@ -97,15 +109,20 @@ fn target_of(entry: &Entry, settings: &Settings) -> Option<(SRV, Option<IpAddr>)
     let Settings { datacenter, domain, .. } = settings;
     let address = address_of(entry).parse::<IpAddr>().ok();
     let of_node = || name_of(&format!("{}.node.{datacenter}.{domain}", node.node));
-    let hex_name = |address| name_of(&format!("{}.addr.{datacenter}.{domain}", label_of(address)));
     let target = match address {
         None => name_of(address_of(entry))?,
-        Some(address) if instance.address.is_empty() => of_node().or_else(|| hex_name(address))?,
-        Some(address) => hex_name(address)?,
+        Some(address) if instance.address.is_empty() => {
+            of_node().or_else(|| hex_name(address, settings))?
+        }
+        Some(address) => hex_name(address, settings)?,
     };
     let weights = instance.weights;
     let weight = if entry.status() == Status::Passing { weights.passing } else { weights.warning };
     Some((SRV::new(1, weight, instance.port, target), address))
+}
+
+fn hex_name(address: IpAddr, Settings { datacenter, domain, .. }: &Settings) -> Option<Name> {
+    name_of(&format!("{}.addr.{datacenter}.{domain}", label_of(address)))
 }
 
 /// Parses a fully qualified DNS name. Returns `None` if `text` is empty or invalid.

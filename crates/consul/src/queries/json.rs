@@ -3,7 +3,7 @@
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use crate::state::records::{Check, Instance, Node, Protocol, Source, Status, fits_definition};
+use crate::state::records::{Check, Instance, Node, Source, Status, fits_definition};
 use crate::state::sessions::{SERF_HEALTH, Session};
 use crate::storage::Stored;
 
@@ -124,19 +124,10 @@ fn no_proxy() -> Value {
 /// Renders a check, with the `tags` of its instance. A probe's definition may hold secrets, so it
 /// is left out.
 pub(super) fn check(check: &Stored<Check>, tags: &[String]) -> Value {
-    let (kind, definition) = match &check.source {
-        Source::Catalog { definition } => {
-            // A client of etcd can store any text.
-            let text = Some(definition).filter(|text| fits_definition(text));
-            ("", text.and_then(|text| text.parse().ok()).unwrap_or_else(|| json!({})))
-        }
-        Source::Maintenance => ("maintenance", json!({})),
-        Source::Ttl { .. } => ("ttl", json!({})),
-        Source::Probe(probe) => match probe.protocol {
-            Protocol::Http(_) => ("http", json!({})),
-            Protocol::Tcp { .. } => ("tcp", json!({})),
-            Protocol::Grpc { .. } => ("grpc", json!({})),
-        },
+    let definition = match &check.source {
+        // A client of etcd can store any text.
+        Source::Catalog { definition } if fits_definition(definition) => definition.parse().ok(),
+        _ => None,
     };
     let fields = json!({
         "Node": check.node,
@@ -148,22 +139,22 @@ pub(super) fn check(check: &Stored<Check>, tags: &[String]) -> Value {
         "ServiceID": check.service_id,
         "ServiceName": check.service_name,
         "ServiceTags": tags,
-        "Type": kind,
-        "Definition": definition,
+        "Type": check.source.kind(),
+        "Definition": definition.unwrap_or_else(|| json!({})),
     });
     with_indexes(fields, check)
 }
 
-/// Returns the `serfHealth` check of an implicit node, or `None` for a node that was registered
-/// through the catalog. The check is not stored, but clients expect it on every node with an agent.
+/// Returns the `serfHealth` check of an implicit node, or `None` for any other node. The check
+/// is not stored, but clients expect it on the node of what they take for an agent.
 pub(super) fn serf_health(node: &Stored<Node>) -> Option<Stored<Check>> {
-    node.is_agent.then(|| {
+    node.is_implicit.then(|| {
         node.with(Check {
             node: node.node.clone(),
             id: SERF_HEALTH.to_owned(),
             name: "Serf Health Status".to_owned(),
             status: Status::Passing,
-            output: "There are no agents, so this check always passes".to_owned(),
+            output: "The node has no agent, so this check always passes".to_owned(),
             source: Source::Catalog { definition: String::new() },
             ..Check::default()
         })

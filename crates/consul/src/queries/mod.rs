@@ -10,14 +10,20 @@ mod dns;
 mod json;
 mod kv;
 
+use std::net::IpAddr;
+
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
 use serde::Serialize;
 
 use crate::error::Result;
+use crate::filter::Filter;
+use crate::filter::shapes::{self, Shape};
 use crate::settings::Settings;
+use crate::state::agents;
 use crate::state::records::Labels;
 use crate::storage::Transaction;
+pub(crate) use agent::answer_from_units;
 pub(crate) use dns::{Endpoints, address_of_label};
 pub(crate) use json::{Array, session as session_json};
 
@@ -44,6 +50,8 @@ pub(crate) enum Query {
     Node {
         node: String,
         is_by_id: bool,
+        /// The caller's address, if the node is its implicit one. That exists even if it is empty.
+        own: Option<IpAddr>,
     },
     Instances(Selection),
     Health {
@@ -67,6 +75,10 @@ pub(crate) enum Query {
     /// The endpoints of a service's instances that are not critical.
     DnsService(Selection),
     DnsNode(String),
+    /// The digests of the units on an agent's node.
+    Digests(String),
+    /// A query that has a [shape](Query::shape), with the text of its filter.
+    Filtered(Box<Query>, String),
 }
 
 /// Selects the instances of `service` that have all of `tags`, on the nodes that match `nodes`.
@@ -168,29 +180,65 @@ impl Query {
         format!("{self:?}").len()
     }
 
+    /// Returns the fields of the answer's items, or `None` if the query takes no filter.
+    pub(crate) fn shape(&self) -> Option<&'static Shape> {
+        Some(match self {
+            Query::Services(_) | Query::Instances(_) => &shapes::CATALOG_ENTRY,
+            Query::Nodes(_) => &shapes::NODE,
+            Query::Node { .. } | Query::AgentServices(_) => &shapes::INSTANCE,
+            Query::Health { .. } => &shapes::HEALTH,
+            Query::ChecksOfService(..)
+            | Query::ChecksOfNode(_)
+            | Query::ChecksInState(..)
+            | Query::AgentChecks(_) => &shapes::CHECK,
+            _ => return None,
+        })
+    }
+
+    /// Returns the query without its filter, and that filter.
+    fn split(&self) -> Result<(&Query, Filter)> {
+        let Query::Filtered(query, text) = self else { return Ok((self, Filter::default())) };
+        Ok((query, Filter::parse(text, query.shape().expect("only lists are filtered"))?))
+    }
+
     /// Computes the answer from the keys that `txn` sees.
     pub(crate) fn answer(&self, txn: &mut Transaction<'_>, settings: &Settings) -> Result<Answer> {
+        txn.is_query = true;
+        if let Query::Filtered(..) = self {
+            txn.require_thread()?;
+        }
+        let (query, filter) = &self.split()?;
         let datacenter = &settings.datacenter;
-        let page = match self {
+        let page = match query {
+            Query::Filtered(..) => unreachable!("a query has one filter"),
+            Query::Digests(node) => {
+                agents::digests(txn, node).and_then(|all| Page::render(txn, &all))
+            }
             Query::Key { key, is_raw } => return kv::key(txn, key, *is_raw),
             Query::Tree(prefix) => kv::tree(txn, prefix),
             Query::Keys { prefix, separator } => kv::keys(txn, prefix, separator),
             Query::Session(id) => kv::sessions(txn, std::slice::from_ref(id)),
             Query::Sessions => kv::all_sessions(txn),
             Query::SessionsOfNode(node) => kv::sessions_of_node(txn, node),
-            Query::Services(nodes) => catalog::services(txn, nodes),
-            Query::Nodes(nodes) => catalog::nodes(txn, nodes, datacenter),
-            Query::Node { node, is_by_id } => catalog::node(txn, node, *is_by_id, datacenter),
-            Query::Instances(selection) => catalog::instances(txn, selection, datacenter),
-            Query::Health { selection, only_passing } => {
-                catalog::health(txn, selection, *only_passing, datacenter)
+            Query::Services(nodes) => catalog::services(txn, filter, nodes, datacenter),
+            Query::Nodes(nodes) => catalog::nodes(txn, filter, nodes, datacenter),
+            Query::Node { node, is_by_id, own } => {
+                catalog::node(txn, filter, node, *own, *is_by_id, datacenter)
             }
-            Query::ChecksOfService(name, nodes) => catalog::checks_of_service(txn, name, nodes),
-            Query::ChecksOfNode(node) => catalog::checks_of_node(txn, node),
-            Query::ChecksInState(state, nodes) => catalog::checks_in_state(txn, state, nodes),
-            Query::AgentServices(node) => agent::services(txn, node, datacenter),
+            Query::Instances(selection) => catalog::instances(txn, filter, selection, datacenter),
+            Query::Health { selection, only_passing } => {
+                catalog::health(txn, filter, selection, *only_passing, datacenter)
+            }
+            Query::ChecksOfService(name, nodes) => {
+                catalog::checks_of_service(txn, filter, name, nodes)
+            }
+            Query::ChecksOfNode(node) => catalog::checks_of_node(txn, filter, node),
+            Query::ChecksInState(state, nodes) => {
+                catalog::checks_in_state(txn, filter, state, nodes)
+            }
+            Query::AgentServices(node) => agent::services(txn, filter, node, datacenter),
             Query::AgentService { node, id } => return agent::service(txn, node, id, datacenter),
-            Query::AgentChecks(node) => agent::checks(txn, node),
+            Query::AgentChecks(node) => agent::checks(txn, filter, node),
             Query::AgentHealth { node, of, is_text } => {
                 agent::health(txn, node, of, *is_text, datacenter)
             }

@@ -5,7 +5,7 @@
 
 use super::paths::{self, Kind};
 use super::records::{Check, Instance, Node, Source, Status};
-use super::{sessions, timers};
+use super::{removals, sessions, timers};
 use crate::error::{Error, Result};
 use crate::storage::{Record, Right, Row, Stored, Transaction};
 
@@ -57,6 +57,10 @@ pub(crate) struct Registration {
 impl Change {
     /// Checks the user's permissions, and makes the change.
     pub(crate) fn run(&self, txn: &mut Transaction<'_>) -> Result<()> {
+        // A removal may end sessions, and a maintenance changes an instance's health.
+        if !matches!(self, Change::Register(_)) {
+            txn.use_reserve();
+        }
         match self {
             Change::Register(registration) => registration.run(txn),
             Change::Remove { kind: Kind::Service, node, id } => {
@@ -117,9 +121,9 @@ impl Registration {
         if let Some(own) = self.instance.as_ref().filter(|own| own.id == *id) {
             return Ok(Check { service_name: own.service.clone(), ..check.clone() });
         }
-        match on_node::<Instance>(txn, Kind::Service, node, id)? {
+        match on_node::<Instance>(txn, Kind::Service, node, id)?.filter(|own| !own.is_hidden()) {
             Some(instance) => Ok(Check { service_name: instance.value.service, ..check.clone() }),
-            None if self.node.is_agent => {
+            None if self.node.is_implicit => {
                 Err(Error::not_found(format!("ServiceID {id:?} does not exist")))
             }
             None => Err(Error::failed("failed inserting check: Missing service registration")),
@@ -163,13 +167,15 @@ pub(crate) fn find<T: Record>(
     node: &str,
     id: &str,
 ) -> Result<Stored<T>> {
-    on_node(txn, kind, node, id)?.ok_or_else(|| {
-        // Clients match the first sentence.
-        let what = kind.name();
-        Error::not_found(format!(
-            "Unknown {what} ID {id:?}. It is not on your node {node}; /v1/catalog/ reaches others."
-        ))
-    })
+    on_node(txn, kind, node, id)?.ok_or_else(|| unknown_id(kind, node, id))
+}
+
+/// Returns the error for an ID that is not on the caller's node. Clients match its first sentence.
+pub(crate) fn unknown_id(kind: Kind, node: &str, id: &str) -> Error {
+    let what = kind.name();
+    Error::not_found(format!(
+        "Unknown {what} ID {id:?}. It is not on your node {node}; /v1/catalog/ reaches others."
+    ))
 }
 
 /// Whether the user has `right` to a check. An instance's check needs the right to the service, and
@@ -187,12 +193,12 @@ fn require_check(txn: &Transaction<'_>, check: &Check) -> Result<()> {
 
 /// Stores a node, unless it is unchanged, or it exists and `keeps_old` is set. An implicit node
 /// needs no permission, because it only comes with an instance or a check that needs one.
-fn put_node(txn: &mut Transaction<'_>, node: &Node, keeps_old: bool) -> Result<()> {
+pub(super) fn put_node(txn: &mut Transaction<'_>, node: &Node, keeps_old: bool) -> Result<()> {
     let path = paths::node(&node.node);
     if txn.record::<Node>(&path)?.is_some_and(|old| keeps_old || *old == *node) {
         return Ok(());
     }
-    if !node.is_agent {
+    if !node.is_implicit {
         txn.require(Right::Write, &path)?;
     }
     txn.put_record(&path, node);
@@ -200,15 +206,18 @@ fn put_node(txn: &mut Transaction<'_>, node: &Node, keeps_old: bool) -> Result<(
 }
 
 /// Adds an instance to the catalog and to its node's index, or updates the instance.
-fn put_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
+pub(super) fn put_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
     txn.require_all(Right::Write, &paths::service(&instance.service))?;
     let Instance { node, id, .. } = instance;
     let path = instance.path();
-    match on_node::<Instance>(txn, Kind::Service, node, id)? {
+    let old = on_node::<Instance>(txn, Kind::Service, node, id)?;
+    let kept = old.as_ref().and_then(|old| old.agent_tags).filter(|_| instance.enable_tag_override);
+    let instance = &Instance { agent_tags: instance.agent_tags.or(kept), ..instance.clone() };
+    match old {
         Some(old) if *old == *instance => return Ok(()),
-        Some(old) if old.path() == path => {}
+        Some(old) if old.path() == path && !old.is_hidden() => {}
         old => {
-            // If an instance of another service has this ID on the node, the new one replaces it.
+            // The new instance replaces one with its ID that is removed, or of another service.
             old.map_or(Ok(()), |old| remove_instance(txn, &old))?;
             txn.put(&Kind::Service.entry(node, id), path.clone());
         }
@@ -221,7 +230,7 @@ fn put_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
 ///
 /// An existing TTL or probed check keeps its status and output, so a service that registers again
 /// does not turn critical. Any other check takes both from the registration.
-fn put_check(txn: &mut Transaction<'_>, mut check: Check) -> Result<()> {
+pub(super) fn put_check(txn: &mut Transaction<'_>, mut check: Check) -> Result<()> {
     require_check(txn, &check)?;
     let path = check.path();
     let old = match on_node::<Check>(txn, Kind::Check, &check.node, &check.id)? {
@@ -252,7 +261,11 @@ fn put_check(txn: &mut Transaction<'_>, mut check: Check) -> Result<()> {
 pub(crate) fn save_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
     let path = check.path();
     txn.put_record(&path, check);
-    if check.status == Status::Critical { sessions::end_bound_to(txn, &path) } else { Ok(()) }
+    match check.status {
+        Status::Critical => sessions::end_bound_to(txn, &path),
+        _ if check.is_hidden() => removals::bring_back(txn, check),
+        _ => Ok(()),
+    }
 }
 
 pub(crate) fn remove_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
@@ -261,7 +274,7 @@ pub(crate) fn remove_instance(txn: &mut Transaction<'_>, instance: &Instance) ->
 }
 
 /// Deletes an instance with its checks and its index entry.
-fn erase_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
+pub(super) fn erase_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
     txn.records::<Check>(&instance.checks())?
         .iter()
         .try_for_each(|check| erase_check(txn, check))?;
@@ -272,11 +285,15 @@ fn erase_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> 
 
 fn remove_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
     require_check(txn, check)?;
+    // Only its checks could bring a removed instance back, or have it deleted later.
+    if check.is_hidden() {
+        removals::remove(txn, check)?;
+    }
     erase_check(txn, check)
 }
 
 /// Deletes a check with its index entry and its TTL, and ends the sessions that depend on it.
-fn erase_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
+pub(super) fn erase_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
     let path = check.path();
     txn.delete(&Kind::Check.entry(&check.node, &check.id));
     txn.delete(&path);
@@ -318,7 +335,7 @@ fn erase_all<T: Record>(
 
 /// Whether `node` was created implicitly for a caller, and has no instances or checks left.
 pub(crate) fn is_abandoned(txn: &mut Transaction<'_>, node: &Node) -> Result<bool> {
-    Ok(node.is_agent
+    Ok(node.is_implicit
         && txn.list_keys(&Kind::Service.of_node(&node.node))?.is_empty()
         && txn.list_keys(&Kind::Check.of_node(&node.node))?.is_empty())
 }
@@ -331,36 +348,34 @@ fn maintain(
     service_id: Option<&str>,
     reason: Option<&str>,
 ) -> Result<()> {
-    let (what, check) = match service_id {
-        None => {
-            let id = NODE_MAINTENANCE.to_owned();
-            let name = "Node Maintenance Mode".to_owned();
-            ("node", Check { node: node.node.clone(), id, name, ..Check::default() })
-        }
-        Some(id) => {
-            let Instance { node, service, .. } = find(txn, Kind::Service, &node.node, id)?.value;
-            let check = Check {
-                node,
-                id: format!("{SERVICE_MAINTENANCE}{id}"),
-                name: "Service Maintenance Mode".to_owned(),
-                service_id: id.to_owned(),
-                service_name: service,
-                ..Check::default()
-            };
-            ("service", check)
-        }
-    };
+    let instance =
+        service_id.map(|id| find::<Instance>(txn, Kind::Service, &node.node, id)).transpose()?;
+    let check = maintenance(&node.node, instance.as_deref(), reason.unwrap_or_default());
     require_check(txn, &check)?;
-    let notes = match (reason, txn.get(&check.path())?) {
-        (None, Some(_)) => return erase_check(txn, &check),
-        (None, None) | (Some(_), Some(_)) => return Ok(()),
-        (Some(""), None) => format!("Maintenance mode is enabled for this {what}"),
-        (Some(reason), None) => reason.to_owned(),
-    };
-    if service_id.is_none() {
-        put_node(txn, node, true)?;
+    match (reason, txn.get(&check.path())?) {
+        (None, Some(_)) => erase_check(txn, &check),
+        (None, None) | (Some(_), Some(_)) => Ok(()),
+        (Some(_), None) => put_node(txn, node, true).and_then(|()| put_check(txn, check)),
     }
-    put_check(txn, Check { notes, ..check })
+}
+
+/// Returns the check that marks the maintenance of `instance`, or else of `node`.
+pub(crate) fn maintenance(node: &str, instance: Option<&Instance>, reason: &str) -> Check {
+    let what = if instance.is_some() { "Service" } else { "Node" };
+    let notes = match reason {
+        "" => format!("Maintenance mode is enabled for this {}", what.to_lowercase()),
+        reason => reason.to_owned(),
+    };
+    let (node, name) = (node.to_owned(), format!("{what} Maintenance Mode"));
+    let check = Check { node, id: NODE_MAINTENANCE.to_owned(), name, notes, ..Check::default() };
+    let Some(Instance { id, service, removed_ms, .. }) = instance else { return check };
+    Check {
+        id: format!("{SERVICE_MAINTENANCE}{id}"),
+        service_id: id.clone(),
+        service_name: service.clone(),
+        removed_ms: *removed_ms,
+        ..check
+    }
 }
 
 /// A client's report of the status of a TTL check.
@@ -374,6 +389,14 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
+    /// Returns the TTL of `check`, or an error if it takes no heartbeats.
+    pub(crate) fn ttl_ms_of(Check { id, source, .. }: &Check) -> Result<u64> {
+        match source {
+            Source::Ttl { ttl_ms } => Ok(*ttl_ms),
+            _ => Err(Error::failed(format!("CheckID {id:?} does not have associated TTL"))),
+        }
+    }
+
     /// Records the status if it has changed, and returns the lease that the caller must renew.
     ///
     /// If the TTL has run out, this restarts it with a new lease, and returns `None`. The same
@@ -383,15 +406,11 @@ impl Heartbeat {
         let check = find::<Check>(txn, Kind::Check, &self.node, &self.id)?.value;
         require_check(txn, &check)?;
         let path = check.path();
-        let Source::Ttl { ttl_ms } = &check.source else {
-            return Err(Error::failed(format!(
-                "CheckID {:?} does not have associated TTL",
-                self.id
-            )));
-        };
+        let ttl_ms = Heartbeat::ttl_ms_of(&check)?;
+        txn.use_reserve();
         let lease = timers::lease(txn, &path)?.filter(|lease| Some(*lease) != ended);
         if lease.is_none() {
-            timers::start(txn, &path, *ttl_ms)?;
+            timers::start(txn, &path, ttl_ms)?;
         }
         if check.status != self.status {
             save_check(txn, &Check { status: self.status, output: self.output.clone(), ..check })?;

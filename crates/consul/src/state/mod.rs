@@ -8,9 +8,11 @@
 //!    check is in its node's index.
 //! 4. A request that changes nothing writes nothing, and so wakes no query.
 
+pub(crate) mod agents;
 pub(crate) mod catalog;
 pub(crate) mod kv;
 pub(crate) mod paths;
 pub(crate) mod records;
+pub(crate) mod removals;
 pub(crate) mod sessions;
 pub(crate) mod timers;

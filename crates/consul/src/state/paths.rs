@@ -49,14 +49,16 @@ pub(crate) const TIMERS: &str = "timer/";
 pub(crate) const ALIVE: &str = "alive/";
 
 /// The kinds of record whose ID is unique only within a node. Each kind has an index by node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize,
+)]
 pub(crate) enum Kind {
     Service,
     Check,
 }
 
 impl Kind {
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Service => "service",
             Kind::Check => "check",

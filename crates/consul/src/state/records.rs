@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,23 @@ use crate::storage::{Record, count_json_values};
 const DEFINITION_BYTES_MAX: usize = 16 << 10;
 /// The most values in such a definition.
 const DEFINITION_VALUES_MAX: usize = 256;
+
+/// The longest timeout of a probe over the network, so that its turn passes to another.
+const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// The length at which the output of a check is cut off, as in Consul.
+pub(crate) const OUTPUT_BYTES_MAX: usize = 4096;
+
+/// Cuts the output of a check to at most [`OUTPUT_BYTES_MAX`] bytes, at a character boundary.
+pub(crate) fn cut_output(text: String) -> String {
+    cut(text, OUTPUT_BYTES_MAX)
+}
+
+pub(crate) fn cut(mut text: String, bytes_max: usize) -> String {
+    let end = (0..=bytes_max.min(text.len())).rfind(|at| text.is_char_boundary(*at));
+    text.truncate(end.unwrap_or(0));
+    text
+}
 
 /// Whether the JSON in `text` is small enough for the definition of a check in the catalog. It is
 /// parsed each time that the check is shown.
@@ -36,7 +54,7 @@ pub(crate) struct Node {
     pub(crate) meta: Option<Labels>,
     /// Whether the node was created implicitly, for a client that called `/v1/agent/`. No client
     /// will deregister such a node, so the leader removes it once it has no instances or checks.
-    pub(crate) is_agent: bool,
+    pub(crate) is_implicit: bool,
 }
 
 impl Record for Node {
@@ -66,7 +84,7 @@ impl Node {
             address: address.to_string(),
             tagged_addresses: Some(tagged.collect()),
             meta: Some(Labels::from([("consul-network-segment".to_owned(), String::new())])),
-            is_agent: true,
+            is_implicit: true,
         }
     }
 }
@@ -94,11 +112,22 @@ pub(crate) struct Instance {
     pub(crate) meta: Option<Labels>,
     pub(crate) weights: Weights,
     pub(crate) enable_tag_override: bool,
+    /// A hash of the tags on the instance's agent, if others may override them. Their tags stay
+    /// until this changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) agent_tags: Option<u64>,
+    /// The cluster time at which the instance was [removed](super::removals), if it was.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) removed_ms: Option<u64>,
 }
 
 impl Record for Instance {
     fn own_path(&self) -> Option<String> {
         Some(self.path())
+    }
+
+    fn is_hidden(&self) -> bool {
+        self.removed_ms.is_some()
     }
 }
 
@@ -110,6 +139,11 @@ impl Instance {
     /// Returns the prefix of the paths of the instance's checks.
     pub(crate) fn checks(&self) -> String {
         paths::checks_of(&self.service, &self.node, &self.id)
+    }
+
+    /// Whether both instances, which are on one node, listen at the same address and port.
+    pub(crate) fn has_port_of(&self, other: &Instance) -> bool {
+        self.port != 0 && (self.port, &self.address) == (other.port, &other.address)
     }
 
     pub(crate) fn has_tag(&self, tag: &str) -> bool {
@@ -135,9 +169,12 @@ pub(crate) struct Weights {
 /// The result of a check, from the best to the worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Status {
+pub enum Status {
+    /// The target is healthy.
     Passing,
+    /// The target has a problem, but stays in DNS.
     Warning,
+    /// The target has failed.
     #[default]
     Critical,
 }
@@ -177,17 +214,33 @@ pub(crate) struct Check {
     /// How long the check may stay critical before the leader deregisters its instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) deregister_after_ms: Option<u64>,
+    /// As in the check's instance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) removed_ms: Option<u64>,
 }
 
 impl Record for Check {
     fn own_path(&self) -> Option<String> {
         Some(self.path())
     }
+
+    fn is_hidden(&self) -> bool {
+        self.removed_ms.is_some()
+    }
 }
 
 impl Check {
     pub(crate) fn path(&self) -> String {
         paths::check(&self.service_name, &self.node, &self.service_id, &self.id)
+    }
+
+    /// Names the party in whose turns the check's probes run: its service, or else its node. All
+    /// removed instances count as one party, so that they cannot crowd out the living ones.
+    pub(crate) fn owner_of_probes(&self) -> String {
+        match self.removed_ms {
+            Some(_) => String::new(),
+            None => self.service().unwrap_or_else(|| paths::node(&self.node)),
+        }
     }
 
     /// Returns the prefix of the instances of the check's service, or `None` for a node's check. A
@@ -212,12 +265,34 @@ pub(crate) enum Source {
     Ttl { ttl_ms: u64 },
     /// The leader probes a target.
     Probe(Probe),
+    /// The node's agent runs the check, and keeps its definition. `kind` is the check's `Type`.
+    Agent { kind: String },
+    /// The check is `serfHealth`, and passes while the agent with this ID and address renews it.
+    Lease { agent: String, address: String },
 }
 
-/// How the leader probes an instance.
+impl Source {
+    /// Returns the check's `Type`.
+    pub(crate) fn kind(&self) -> &str {
+        match self {
+            Source::Catalog { .. } | Source::Lease { .. } => "",
+            Source::Maintenance => "maintenance",
+            Source::Ttl { .. } => "ttl",
+            Source::Agent { kind } => kind,
+            Source::Probe(probe) => match probe.protocol {
+                Protocol::Http(_) => "http",
+                Protocol::Tcp { .. } => "tcp",
+                Protocol::Grpc { .. } => "grpc",
+                Protocol::Script { .. } => "script",
+            },
+        }
+    }
+}
+
+/// How an instance is probed. It is displayed as in a check's output: `TCP connect 10.0.0.9:80`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Probe {
+pub struct Probe {
     pub(crate) protocol: Protocol,
     /// The address of the client that has registered the check. A loopback target stands for this
     /// address.
@@ -234,6 +309,39 @@ pub(crate) struct Probe {
     pub(crate) failures_before_critical: u32,
 }
 
+impl Probe {
+    pub(crate) fn interval(&self) -> Duration {
+        Duration::from_millis(self.interval_ms)
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        let timeout = Duration::from_millis(self.timeout_ms);
+        if matches!(self.protocol, Protocol::Script { .. }) {
+            timeout
+        } else {
+            timeout.min(PROBE_TIMEOUT_MAX)
+        }
+    }
+}
+
+/// A URL's query and credentials, and a script's arguments, may hold secrets. They are left out.
+impl std::fmt::Display for Probe {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.protocol {
+            Protocol::Http(HttpProbe { method, url, .. }) => {
+                let redacted =
+                    url::Url::parse(url).map(|url| url.origin().ascii_serialization() + url.path());
+                write!(f, "HTTP {method} {}", redacted.unwrap_or_default())
+            }
+            Protocol::Tcp { target } => write!(f, "TCP connect {target}"),
+            Protocol::Grpc { target, .. } => write!(f, "gRPC check {target}"),
+            Protocol::Script { arguments } => {
+                write!(f, "Script {}", arguments.first().map_or("", String::as_str))
+            }
+        }
+    }
+}
+
 /// The kind of a probe, with its target.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]
@@ -247,6 +355,10 @@ pub(crate) enum Protocol {
     Grpc {
         target: Target,
         service: String,
+    },
+    /// Runs a program. Only an agent does that.
+    Script {
+        arguments: Vec<String>,
     },
 }
 

@@ -27,8 +27,8 @@ use super::{kv, timers};
 use crate::error::{Error, Result};
 use crate::storage::{Record, Right, Stored, Transaction};
 
-/// The ID of the check that Consul has for the liveness of a node's agent. Jangada has no agents,
-/// so this check always passes.
+/// The ID of the check for the liveness of a node's agent. On a node without an agent, it is not
+/// stored, and always passes.
 pub(crate) const SERF_HEALTH: &str = "serfHealth";
 
 /// A session lasts this many times its TTL, as in Consul. Clients rely on the factor: Patroni asks
@@ -101,8 +101,10 @@ pub(crate) fn create(txn: &mut Transaction<'_>, session: &Session, own_node: &st
     }
     let mut bound_to = vec![node];
     let checks = session.checks.iter().chain(&session.node_checks).chain(&session.service_checks);
-    for id in checks.filter(|id| *id != SERF_HEALTH) {
-        match super::catalog::on_node::<Check>(txn, Kind::Check, &session.node, id)? {
+    for id in checks {
+        let check = super::catalog::on_node::<Check>(txn, Kind::Check, &session.node, id)?;
+        match check.filter(|check| !check.is_hidden()) {
+            None if id == SERF_HEALTH => {}
             None => return Err(Error::failed(format!("Missing check '{id}' registration"))),
             Some(check) if check.status == Status::Critical => {
                 return Err(Error::failed(format!("Check '{id}' is in critical state")));
@@ -111,7 +113,8 @@ pub(crate) fn create(txn: &mut Transaction<'_>, session: &Session, own_node: &st
                 if txn.peek_count(&paths::bound_to(&check.path()))? >= SESSIONS_OF_CHECK_MAX =>
             {
                 return Err(Error::bad_request(format!(
-                    "Check '{id}' has {SESSIONS_OF_CHECK_MAX} sessions; destroy some, or use a TTL"
+                    "Check '{id}' has {SESSIONS_OF_CHECK_MAX} sessions; destroy some, or give \
+                     them a TTL and no checks"
                 )));
             }
             Some(check) => bound_to.push(check.path()),

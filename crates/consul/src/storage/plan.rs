@@ -34,6 +34,8 @@ pub(crate) struct Plan {
     pub(crate) user: Option<AuthInfo>,
     /// The leases that lose their keys when the writes are applied, and can then be revoked.
     pub(crate) unused_leases: Vec<i64>,
+    /// Whether the writes may use the reserve above the quota.
+    pub(crate) uses_reserve: bool,
     /// Whether a removal has stopped early.
     pub(super) is_unfinished: bool,
     pub(super) reads: Vec<Read>,

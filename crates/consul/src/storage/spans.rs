@@ -38,8 +38,8 @@ impl Span {
         *self.start <= *key && *key < *self.end
     }
 
-    /// Whether a key in the span may have changed after `revision`. The answer is also yes if the
-    /// store is compacted beyond `revision`, because a compaction forgets deletions.
+    /// Whether a key in the span may have changed after `revision`. The answer can be a false yes
+    /// if the store is compacted beyond `revision`.
     pub(crate) fn has_changed(&self, store: &ReadGuard<'_>, revision: i64) -> bool {
         store.last_change(&self.start, &self.end, revision) > revision
     }
@@ -64,7 +64,7 @@ impl Spans {
     }
 
     /// Returns the newest revision that has put or deleted a key in the spans. The result is at
-    /// least 1, and at least the compacted revision if there is any span.
+    /// least 1, and may be too high if keys near the spans were deleted and compacted.
     pub(crate) fn last_change(&self, store: &ReadHandle) -> i64 {
         let newer = |floor, span: &Span| store.read().last_change(&span.start, &span.end, floor);
         self.0.iter().fold(1, newer)

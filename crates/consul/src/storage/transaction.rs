@@ -67,6 +67,11 @@ pub(crate) trait Record: DeserializeOwned {
     fn own_path(&self) -> Option<String> {
         None
     }
+
+    /// Whether queries treat the record as missing.
+    fn is_hidden(&self) -> bool {
+        false
+    }
 }
 
 impl Record for u64 {}
@@ -96,6 +101,11 @@ impl<T> Deref for Stored<T> {
 }
 
 impl<T> Stored<T> {
+    /// Wraps a value that is not in the store. Its indexes are 0.
+    pub(crate) fn unstored(value: T) -> Stored<T> {
+        Stored { key: Bytes::new(), value, create_index: 0, modify_index: 0, lease: 0 }
+    }
+
     /// Returns the key's path without `prefix`, with which the path must begin. For the key
     /// `/consul/kv/app/a` and the prefix `kv/`, the result is `app/a`.
     pub(crate) fn path_after(&self, prefix: &str) -> String {
@@ -132,6 +142,8 @@ pub(crate) struct Transaction<'a> {
     pub(super) store: &'a ReadHandle,
     pub(super) plan: Plan,
     budget: &'a mut Budget,
+    /// Whether [hidden](Record::is_hidden) records are skipped.
+    pub(crate) is_query: bool,
     /// The bytes read so far, including [`KEY_BYTES`] for each key and each lookup.
     read_bytes: usize,
     /// The part of `read_bytes` for keys that had been read before.
@@ -159,6 +171,7 @@ impl<'a> Transaction<'a> {
             store,
             plan,
             budget,
+            is_query: false,
             read_bytes,
             repeated_bytes,
             seen,
@@ -176,6 +189,17 @@ impl<'a> Transaction<'a> {
     /// transaction fails, and the member runs it again with the time.
     pub(crate) fn time_ms(&self) -> Result<u64> {
         self.budget.time_ms.ok_or(Error::Needs(Need::Time))
+    }
+
+    /// Lets the writes use the reserve above the quota. That is for changes of health and for ends
+    /// of sessions, which must not depend on what other clients have stored.
+    pub(crate) fn use_reserve(&mut self) {
+        self.plan.uses_reserve = true;
+    }
+
+    /// Fails unless the transaction runs on a thread on which it may compute for long.
+    pub(crate) fn require_thread(&self) -> Result<()> {
+        self.budget.has_thread.then_some(()).ok_or(Error::Needs(Need::Thread))
     }
 
     /// Reads the key at `path`. The transaction then conflicts with any change of that key.
@@ -216,7 +240,8 @@ impl<'a> Transaction<'a> {
     /// Takes the memory for the record in `row`, and parses it. Returns `None` if it is malformed.
     pub(crate) fn parse<T: Record>(&mut self, row: &Row) -> Result<Option<Stored<T>>> {
         self.kept_bytes += self.count_record(row);
-        self.check_budget().map(|()| row.parse())
+        self.check_budget()?;
+        Ok(row.parse::<T>().filter(|record| !(self.is_query && record.is_hidden())))
     }
 
     /// Calls `visit` for each record that [`Transaction::records`] would return, and keeps none.
@@ -230,7 +255,8 @@ impl<'a> Transaction<'a> {
         self.scan(Span::below(prefix).request(), |txn, row| {
             txn.count_record(&row);
             txn.check_budget()?;
-            let kept_bytes = row.parse().map_or(Ok(0), |record| visit(txn, record))?;
+            let record = row.parse::<T>().filter(|record| !record.is_hidden());
+            let kept_bytes = record.map_or(Ok(0), |record| visit(txn, record))?;
             txn.kept_bytes += kept_bytes;
             Ok(ControlFlow::Continue(()))
         })

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use jangada_ops::parse_duration;
 
+use super::ConsulConfig;
 use super::error::ConfigError;
 use super::settings::Settings;
-use super::{ConsulConfig, Source};
 
 /// How much history automatic compaction keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,7 +29,7 @@ impl AutoCompaction {
         settings: &Settings,
         consul: Option<&ConsulConfig>,
     ) -> Result<Option<AutoCompaction>, ConfigError> {
-        if consul.is_some() && settings.source(RETENTION) == Source::Default {
+        if consul.is_some_and(|consul| consul.turns_on_compaction) {
             return Ok(Some(AutoCompaction::Periodic(CONSUL_RETENTION)));
         }
         let text = settings.text(RETENTION);

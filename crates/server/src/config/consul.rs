@@ -6,7 +6,7 @@ use ipnet::IpNet;
 
 use super::error::ConfigError;
 use super::settings::Settings;
-use super::{Url, optional_listen_urls};
+use super::{Source, Url, optional_listen_urls};
 
 /// The longest label of a DNS name (RFC 1035 §2.3.4).
 const LABEL_BYTES_MAX: usize = 63;
@@ -24,6 +24,8 @@ pub struct ConsulConfig {
     pub domain: String,
     /// The networks that health checks may connect to.
     pub check_networks: Vec<IpNet>,
+    /// Whether the operator has chosen no retention, so that the API turns compaction on.
+    pub turns_on_compaction: bool,
 }
 
 impl ConsulConfig {
@@ -33,6 +35,7 @@ impl ConsulConfig {
             |text: &str| text.parse().ok().or(text.parse::<IpAddr>().ok().map(IpNet::from));
         let domain = settings.text("consul-domain").trim_end_matches('.');
         let config = ConsulConfig {
+            turns_on_compaction: settings.source("auto-compaction-retention") == Source::Default,
             listen_urls: optional_listen_urls(settings, "listen-consul-urls")?,
             listen_dns: list(
                 settings,

@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada_consul::{Consul, Resources, Settings};
+use jangada_consul::{CallLeader, Consul, NetworkProber, Resources, Settings, WITNESS_TAG};
 use jangada_listen::{Limiter, Limits, Security, Server};
 use jangada_ops::audit::AuditLog;
-use jangada_ops::{Cluster, Metrics};
+use jangada_ops::{Cluster, LeaderCallRouter, Metrics};
 use jangada_store::{KvMember, Store};
 use jangada_tls::Handshakes;
 use tokio::runtime::{Builder, Handle as Runtime};
@@ -27,6 +27,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Consul's API of a member, before it serves.
 pub(super) struct ConsulFront {
     consul: Consul<KvMember>,
+    prober: Arc<NetworkProber>,
     clients: Runtime,
     /// Unlike that of etcd's API, it does not offer HTTP/2.
     acceptor: Option<Arc<Handshakes>>,
@@ -41,10 +42,17 @@ impl ConsulFront {
         audit_log: Option<AuditLog>,
         metrics: &Metrics,
     ) -> Result<Option<ConsulFront>, ConfigError> {
-        let Some(ConsulConfig { datacenter, domain, check_networks, .. }) = config.consul.clone()
+        let Some(ConsulConfig { datacenter, domain, check_networks, turns_on_compaction, .. }) =
+            config.consul.clone()
         else {
             return Ok(None);
         };
+        if turns_on_compaction {
+            tracing::warn!(
+                "Consul's API turns on automatic compaction: all keys, also those of etcd's \
+                 clients, keep five minutes of history; choose with --auto-compaction-retention"
+            );
+        }
         let defaults = Settings::default();
         let settings = Settings {
             datacenter,
@@ -61,18 +69,30 @@ impl ConsulFront {
         metrics.include(own_metrics.clone());
         let spawn = Box::new(move |task| drop(runtime.spawn(task)));
         let resources = Resources { spawn, audit_log, metrics: own_metrics };
+        let prober = Arc::new(NetworkProber::new(settings.clone()));
         let consul = Consul::new(api.clone(), settings, resources);
-        Ok(Some(ConsulFront { consul, clients, acceptor: security::of_consul(config)? }))
+        Ok(Some(ConsulFront { consul, prober, clients, acceptor: security::of_consul(config)? }))
+    }
+
+    /// Answers the members that repeat this one's failed probes while it leads.
+    pub(super) fn route(&self, router: &mut LeaderCallRouter) {
+        let consul = self.consul.clone();
+        router.route(WITNESS_TAG, move |_, call| std::future::ready(consul.hear_witness(&call)));
     }
 
     /// Starts what the member does while it leads. The probes get a thread of their own, so that a
     /// busy member does not make them time out. It ends with the last of the returned tasks.
-    pub(super) fn spawn_duties(&self) -> io::Result<[JoinHandle<()>; 2]> {
+    pub(super) fn spawn_duties(&self, api: &KvMember) -> io::Result<[JoinHandle<()>; 2]> {
         let (running, stopped) = tokio::sync::oneshot::channel::<()>();
-        let (runtime, consul) =
-            (Builder::new_current_thread().enable_all().build()?, self.consul.clone());
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let handle = api.handle().clone();
+        let call_leader: CallLeader = Box::new(move |call| {
+            let response = handle.call_leader(call);
+            Box::pin(async { response.await.ok() })
+        });
+        let probing = self.consul.clone().probe(self.prober.clone(), call_leader);
         std::thread::Builder::new().name("jangada-checks".to_owned()).spawn(move || {
-            runtime.spawn(consul.probe());
+            runtime.spawn(probing);
             drop(runtime.block_on(stopped));
             runtime.shutdown_background();
         })?;

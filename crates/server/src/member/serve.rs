@@ -84,7 +84,7 @@ pub(super) async fn serve(
         cluster_id = %format!("{:x}", ids.cluster_id),
         "started the member"
     );
-    let (mut background, reconciler) = spawn_cluster_tasks(&api, joiner.clone());
+    let (mut background, reconciler) = spawn_cluster_tasks(&api, joiner.clone(), consul.as_ref());
     background.extend(joiner.iter().map(|joiner| spawn_local(follow_file(&config, joiner))));
     let mut member = spawn_local(opened.run());
     background.extend(spawn_tasks(
@@ -95,7 +95,7 @@ pub(super) async fn serve(
         backups,
     )?);
     match &consul {
-        Some(consul) => background.extend(consul.spawn_duties()?),
+        Some(consul) => background.extend(consul.spawn_duties(&api)?),
         None => background.push(spawn_local(consul::warn_if_needed(api.clone()))),
     }
     let watched = api.clone();
@@ -201,6 +201,7 @@ fn accept(
 fn spawn_cluster_tasks(
     api: &KvMember,
     joiner: Option<Joiner>,
+    consul: Option<&ConsulFront>,
 ) -> (Vec<JoinHandle<()>>, Option<BackgroundTask>) {
     let spawn: Spawn = Rc::new(|task| drop(spawn_local(task)));
     let mut router = LeaderCallRouter::default();
@@ -209,6 +210,9 @@ fn spawn_cluster_tasks(
     let lessor = LessorDriver::new(api.clone(), lessor, TokioRuntime, Rc::clone(&spawn));
     tasks.push(lessor.start(&mut router));
     let reconciler = joiner.map(|joiner| reconciler(api, joiner, &mut router));
+    if let Some(consul) = consul {
+        consul.route(&mut router);
+    }
     tasks.push(router.into_task(api.handle().clone(), spawn));
     (tasks.into_iter().map(spawn_local).collect(), reconciler)
 }

@@ -11,11 +11,11 @@
 //! 2. No output holds anything that the target has sent, except its status.
 
 use std::io;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::OnceLock;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::{BufMut, Bytes};
+use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header};
 use http_body_util::Full;
 use hyper::client::conn::http1;
@@ -25,16 +25,12 @@ use percent_encoding::percent_decode_str;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 use url::{Position, Url};
 
+use super::resolver::Resolver;
+use super::{Outcome, Prober, script};
 use crate::settings::Settings;
-use crate::state::records::{HttpProbe, Probe, Protocol, Status, Target};
-
-/// The most probes in progress. Each takes a socket, and the probe of a dead host keeps its socket
-/// until the timeout. Further probes wait, which delays them but does not count towards their
-/// timeout.
-const PROBES_MAX: usize = 512;
+use crate::state::records::{HttpProbe, Probe, Protocol, Status, Target, cut_output};
 
 /// The most redirects that a probe follows, as in Go's HTTP client, which Consul uses.
 const REDIRECTS_MAX: usize = 10;
@@ -68,56 +64,63 @@ struct HealthResponse {
 /// The `status` in the [`HealthResponse`] of a healthy server.
 const SERVING: i32 = 1;
 
-/// The result of one probe, with the text for the check's `Output`.
-pub(super) struct Outcome {
-    pub(super) status: Status,
-    pub(super) output: String,
-}
-
 /// A connection to a target, with or without TLS.
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Runs the probes of all checks, which share its limit and its TLS settings.
-pub(super) struct Prober {
-    settings: Arc<Settings>,
-    /// Limits the probes in progress to [`PROBES_MAX`].
-    permits: Semaphore,
+/// Probes over real sockets, on the current tokio runtime.
+pub struct NetworkProber {
+    settings: Settings,
+    /// Only an agent sets this. A client of etcd could store a script in a member's catalog.
+    pub(crate) runs_scripts: bool,
+    resolver: Resolver,
     /// The TLS dialers, indexed first by whether they skip verification, and then by whether they
     /// ask for HTTP/2. Each is created at its first use, because reading the system's certificate
     /// authorities takes a while.
     dialers: [[OnceLock<Option<Dialer>>; 2]; 2],
 }
 
-impl Prober {
-    pub(super) fn new(settings: Arc<Settings>) -> Prober {
-        Prober { settings, permits: Semaphore::new(PROBES_MAX), dialers: Default::default() }
+impl std::fmt::Debug for NetworkProber {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NetworkProber").finish_non_exhaustive()
+    }
+}
+
+impl Prober for NetworkProber {
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        tokio::spawn(task);
     }
 
-    /// Probes once. Returns `None` if this member has no socket to spare, which says nothing about
-    /// the target.
-    pub(super) async fn run(&self, probe: &Probe) -> Option<Outcome> {
-        let _permit = self.permits.acquire().await.ok()?;
-        let exchange = async {
-            match &probe.protocol {
-                Protocol::Http(request) => self.http(probe, request).await,
-                Protocol::Tcp { target } => self.connect(probe, target).await.map(|_| success()),
-                Protocol::Grpc { target, service } => self.grpc(probe, target, service).await,
-            }
+    fn probe<'a>(&'a self, probe: &'a Probe) -> BoxFuture<'a, Option<Outcome>> {
+        Box::pin(self.run(probe))
+    }
+}
+
+impl NetworkProber {
+    /// Creates a prober that connects only to the `check_networks` of `settings`.
+    #[must_use]
+    pub fn new(settings: Settings) -> NetworkProber {
+        let (resolver, dialers) = Default::default();
+        NetworkProber { settings, runs_scripts: false, resolver, dialers }
+    }
+
+    async fn run(&self, probe: &Probe) -> Option<Outcome> {
+        let result = match &probe.protocol {
+            Protocol::Http(request) => self.http(probe, request).await,
+            Protocol::Tcp { target } => self.connect(probe, target).await.map(|_| success()),
+            Protocol::Grpc { target, service } => Box::pin(self.grpc(probe, target, service)).await,
+            Protocol::Script { arguments } if self.runs_scripts => script::run(arguments).await,
+            Protocol::Script { .. } => Err(io::Error::other("scripts are not turned on")),
         };
-        let timeout = Duration::from_millis(probe.timeout_ms);
-        let (status, result) = match tokio::time::timeout(timeout, Box::pin(exchange)).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(error))
-                if error.raw_os_error().is_some_and(|code| OUT_OF_FILES.contains(&code)) =>
-            {
+        let (status, text) = match result {
+            Ok(result) => result,
+            Err(error) if error.raw_os_error().is_some_and(|code| OUT_OF_FILES.contains(&code)) => {
                 return None;
             }
-            Ok(Err(error)) => (Status::Critical, error.to_string()),
-            Err(_) => (Status::Critical, format!("no response within {timeout:?}")),
+            Err(error) => (Status::Critical, error.to_string()),
         };
-        Some(Outcome { status, output: format!("{}: {result}", describe(&probe.protocol)) })
+        Some(Outcome { status, output: cut_output(format!("{probe}: {text}")) })
     }
 
     /// Runs an HTTP probe, following redirects unless the check disables them. As in Consul, a
@@ -219,9 +222,9 @@ impl Prober {
     /// Resolves the target, and connects to the first of its allowed addresses that accepts
     /// (invariant 1). Adds TLS if the target uses it.
     async fn connect(&self, probe: &Probe, target: &Target) -> io::Result<Box<dyn Stream>> {
-        let resolved = tokio::net::lookup_host((&*target.host, target.port)).await?;
+        let resolved = self.resolver.addresses_of(&target.host).await?.into_iter();
         let allowed =
-            resolved.flat_map(|socket| self.settings.check_addresses(socket.ip(), probe.origin));
+            resolved.flat_map(|address| self.settings.check_addresses(address, probe.origin));
         let allowed: Vec<std::net::SocketAddr> =
             allowed.map(|ip| (ip, target.port).into()).collect();
         if allowed.is_empty() {
@@ -283,20 +286,6 @@ async fn call(
 
 fn success() -> (Status, String) {
     (Status::Passing, "Success".to_owned())
-}
-
-/// Describes a probe for the check's output, such as `HTTP GET http://10.0.0.9/health`. A URL's
-/// query and credentials may hold secrets, so they are left out.
-fn describe(protocol: &Protocol) -> String {
-    match protocol {
-        Protocol::Http(HttpProbe { method, url, .. }) => {
-            let redacted =
-                Url::parse(url).map(|url| url.origin().ascii_serialization() + url.path());
-            format!("HTTP {method} {}", redacted.unwrap_or_default())
-        }
-        Protocol::Tcp { target } => format!("TCP connect {target}"),
-        Protocol::Grpc { target, .. } => format!("gRPC check {target}"),
-    }
 }
 
 /// Returns the headers of an HTTP probe: those in the check's definition, and defaults for those
