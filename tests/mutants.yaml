@@ -501,6 +501,69 @@ mutants:
     before: "if path.starts_with(SESSIONS) {"
     after: "if path == SESSIONS {"
 
+- name: failure_needs_no_witness
+  bug: A leader without a route takes healthy instances out of DNS
+  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  prints: DNS to name exactly the living instances
+  edits:
+  - file: crates/consul/src/leader/witnesses.rs
+    before: "doubt.success.take().or(success)"
+    after: "success.filter(|_| false)"
+
+- name: removed_instance_stays_away
+  bug: An instance that was removed during a cut never returns
+  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  prints: DNS to name exactly the living instances
+  edits:
+  - file: crates/consul/src/state/removals.rs
+    before: "false => mark(txn, instance, None)"
+    after: "false => erase_instance(txn, &instance)"
+
+- name: health_has_no_reserve
+  bug: A full quota freezes all statuses and sessions
+  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  prints: DNS to name exactly the living instances
+  edits:
+  - file: crates/consul/src/storage/transaction.rs
+    before: "self.plan.uses_reserve = true;"
+    after: "self.plan.uses_reserve = false;"
+
+- name: agent_acknowledges_before_its_disk
+  bug: An agent forgets a registration when it restarts
+  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  prints: DNS to name exactly the living instances
+  edits:
+  - file: crates/consul/src/agent/requests.rs
+    before: "self.until_saved().await?;"
+    after: ""
+
+- name: session_outlives_its_host
+  bug: A session does not depend on its agent's lease
+  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  prints: a dead host's sessions
+  edits:
+  - file: crates/consul/src/state/sessions.rs
+    before: "Some(check) => bound_to.push(check.path())"
+    after: "Some(check) => drop(check)"
+
+- name: agent_renewal_skips_the_lease
+  bug: An agent's renewal is acknowledged, but does not reach its lease
+  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  prints: a lock has one holder
+  edits:
+  - file: crates/consul/src/http/agents.rs
+    before: "if !renew(member, lease).await? =>"
+    after: "if lease == 0 =>"
+
+- name: compaction_forgets_deletions
+  bug: A query misses a deletion that is compacted
+  find: jangada sim --seed 0 --world consul --members 3 --shrink 0
+  prints: is violated
+  edits:
+  - file: crates/kv/src/data/deletions.rs
+    before: "prefix.compacted = prefix.newest.min(revision);"
+    after: "prefix.compacted = revision.min(0);"
+
 - name: auth_expands_without_bound
   bug: A small multi of ZooKeeper's front expands to ACLs of many megabytes
   find: "cargo test --workspace --lib service::tests::costs::no_request"

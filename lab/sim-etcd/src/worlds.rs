@@ -7,7 +7,7 @@ use jangada_sim::run::run;
 use jangada_sim::run::scenario::{CoreScenario, Counts, Held, Scenario, TallyScenario, held};
 use jangada_sim::{Plan, WorldOptions};
 
-use crate::consul::ConsulClients;
+use crate::consul::{ConsulClients, HealthClients};
 use crate::store::StoreApplication;
 use crate::store_clients::{StoreClients, StoreLoad};
 use crate::workload::operations::Operations;
@@ -29,18 +29,23 @@ pub struct OperatorScenario;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConsulScenario;
 
+/// The same with hosts, their agents and health checks.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HealthScenario;
+
 /// The default scenarios of a sweep.
 pub const SCENARIOS: [&dyn Scenario; 4] =
     [&StoreScenario, &HistoryScenario, &TallyScenario, &CoreScenario];
 
 /// All scenarios, including those of [`jangada_sim`].
-pub const WORLDS: [&dyn Scenario; 6] = [
+pub const WORLDS: [&dyn Scenario; 7] = [
     &StoreScenario,
     &HistoryScenario,
     &TallyScenario,
     &CoreScenario,
     &OperatorScenario,
     &ConsulScenario,
+    &HealthScenario,
 ];
 
 /// How many times longer than planned the operator's scenario runs. It needs the time, because the
@@ -125,6 +130,27 @@ impl Scenario for OperatorScenario {
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
         let world = WorldOptions { rates: self.rates(plan), ..plan.world() };
         operate(plan, world, Operations::default())
+    }
+}
+
+impl Scenario for HealthScenario {
+    fn name(&self) -> &'static str {
+        "health"
+    }
+
+    fn about(&self) -> &'static str {
+        "agents and checks; in the end, DNS names exactly the living instances"
+    }
+
+    fn rates(&self, plan: &Plan) -> FaultRates {
+        ConsulScenario.rates(plan)
+    }
+
+    fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
+        let world = WorldOptions { rates: self.rates(plan), ..plan.world() };
+        let (mut clients, choices) = (HealthClients::default(), plan.seed.choices());
+        let report = run(StoreApplication, world, choices, plan.duration_us, &mut clients)?;
+        Ok(Held { report, requests: clients.requests(), counts: Counts::new() })
     }
 }
 

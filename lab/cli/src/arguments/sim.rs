@@ -30,6 +30,8 @@ Worlds:
   ensemble    the same for ZooKeeper's servers
   move        the move from ZooKeeper's files, and the way back
   backups     scheduled and continuous backups, and restores
+  consul      Consul's locks and blocking queries
+  health      agents, health checks and DNS
   sharded     many groups that split and move between hosts; takes longer
   zookeeper   ZooKeeper's sessions, pipelines and watches
 

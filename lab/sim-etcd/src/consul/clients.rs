@@ -51,20 +51,9 @@ pub(super) struct Response {
 }
 
 impl Response {
-    pub(super) fn encode(response: &http::Response<Bytes>) -> Bytes {
-        let index = response.headers().get("x-consul-index").and_then(|value| value.to_str().ok());
-        let head = format!("{} {} ", response.status().as_u16(), index.unwrap_or("0"));
-        [head.as_bytes(), response.body()].concat().into()
-    }
-
     pub(super) fn decode(bytes: &[u8]) -> Option<Response> {
-        let mut parts = std::str::from_utf8(bytes).ok()?.splitn(3, ' ');
-        let (status, index) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-        Some(Response {
-            status,
-            index,
-            body: serde_json::from_str(parts.next()?).unwrap_or_default(),
-        })
+        let (status, index, body) = super::fronts::decode(bytes)?;
+        Some(Response { status, index, body: serde_json::from_slice(body).unwrap_or_default() })
     }
 }
 
@@ -330,6 +319,14 @@ async fn watch(io: Io, key: String, folder: Option<u64>) {
         let entry =
             |pair: &Value| Some((pair["Key"].as_str()?.to_owned(), pair["ModifyIndex"].as_i64()?));
         let entries = body.as_array().into_iter().flatten().filter_map(entry).collect();
+        // A stale read may come from a member that lags.
+        if stale.is_empty()
+            && let Some(last) = seen.filter(|last| index < last.index)
+        {
+            let seen = format!("{key} had the index {}, and has {index}", last.index);
+            io.shared.borrow_mut().violation =
+                Some(Violation { invariant: "an index never falls", seen });
+        }
         seen = Some(Listing { key: key.clone(), is_prefix, index, entries });
         place.inspect(|place| io.shared.borrow_mut().watchers[*place].1 = index);
     }

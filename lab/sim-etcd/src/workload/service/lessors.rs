@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
+use jangada_consul::{Consul, WITNESS_TAG};
 use jangada_entry::{EntryBuilder, ProposalId};
 use jangada_kv::{COMMAND_VERSION, Command, LeaseCommand};
 use jangada_ops::{BackgroundTask, LeaderCallRouter, Spawn, cluster_tasks};
@@ -55,6 +56,8 @@ pub(super) struct ProcessLessor {
     waker: Waker,
     /// When its next timer expires, in simulated time.
     due_us: u64,
+    /// The front that answers the leader calls of witnesses, in a world with probes.
+    consul: Rc<RefCell<Option<Consul<KvMember<SimTimer>>>>>,
 }
 
 struct LessorWaker {
@@ -83,10 +86,17 @@ impl ProcessLessor {
         let mut tasks = cluster_tasks(api, &timer, &spawn, &mut router);
         let lessor = LessorDriver::new(api.clone(), lessor, timer.clone(), Rc::clone(&spawn));
         tasks.push(lessor.start(&mut router));
+        let consul = Rc::new(RefCell::new(None::<Consul<_>>));
+        let front = Rc::clone(&consul);
+        router.route(WITNESS_TAG, move |_, call| {
+            std::future::ready(
+                front.borrow().as_ref().and_then(|consul| consul.hear_witness(&call)),
+            )
+        });
         tasks.push(router.into_task(api.handle().clone(), spawn));
         let waker = Waker::from(Arc::new(LessorWaker { boot_id, ready: Arc::clone(ready) }));
         waker.wake_by_ref();
-        ProcessLessor { timer, tasks, spawned, waker, due_us: 0 }
+        ProcessLessor { timer, tasks, spawned, waker, due_us: 0, consul }
     }
 
     /// Advances its clock (invariant 2).
@@ -117,6 +127,11 @@ impl Service {
     /// Creates the lessor of a new process.
     pub fn started(&mut self, world: &World<StoreApplication>, member: NodeId) {
         self.process(world, member);
+    }
+
+    /// Passes the leader calls of witnesses to the front of a member's process.
+    pub(crate) fn hear_witnesses(&self, member: NodeId, consul: Consul<KvMember<SimTimer>>) {
+        drop(self.processes[&member].lessor.consul.replace(Some(consul)));
     }
 
     /// The proposals of lessors since the last call.

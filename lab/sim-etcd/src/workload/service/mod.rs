@@ -206,7 +206,7 @@ fn earlier(one: Option<u64>, other: Option<u64>) -> Option<u64> {
     [one, other].into_iter().flatten().min()
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -237,7 +237,7 @@ impl SimTimer {
     }
 
     /// Wakes the expired timers. Returns the time of the next one.
-    fn advance(&self, now_us: u64) -> Option<u64> {
+    pub(crate) fn advance(&self, now_us: u64) -> Option<u64> {
         self.now_us.store(now_us, Ordering::Relaxed);
         let mut sleepers = lock(&self.sleepers);
         while let Some(first) = sleepers.queue.first_entry() {
