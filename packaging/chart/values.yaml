@@ -103,6 +103,12 @@ networkPolicy:
   clients:
     - podSelector: {}
 
+# Consul's API on the service's port 8500, and its DNS on 8600, for `networkPolicy.clients`.
+consul:
+  enabled: false
+  # The networks that the members may probe for clients without an agent, such as [10.244.0.0/16].
+  checkNetworks: []
+
 monitoring:
   # The first two need the Prometheus operator, and the third Grafana's sidecar for dashboards.
   serviceMonitor: false

@@ -234,6 +234,15 @@ class Chart(unittest.TestCase):
         finally:
             sh(f"helm uninstall {name} --ignore-not-found")
 
+    def test_the_members_serve_consuls_api(self):
+        values = {"tls": {"mode": "none"}, "consul": {"enabled": True}}
+        with self.installed("consul", **values) as release:
+            release.settled(3)
+            pod = "consul-0.consul-peers.default.svc.cluster.local"
+            sh(f"""curl -fX PUT {pod}:8500/v1/agent/service/register -d '{{"Name": "web"}}'""")
+            self.assertEqual(len(release.keys("/consul/service/web/")), 1)
+            self.assertIn("8500/TCP,8600/UDP,8600/TCP", sh("kubectl get service consul"))
+
     def test_the_cluster_heals_and_scales_under_load(self):
         url = f"{S3.URL}/jangada/"
         backup = {"url": url, "interval": "10s", "credentialsSecret": "s3", "keySecret": "key"}

@@ -439,6 +439,12 @@ async fn see_services(browser: &Browser, consul: &str) {
     put("check/update/service:web", json!({"Status": "critical", "Output": MARKUP})).await;
     browser.wait_for_text(".service", "1 critical").await;
     browser.wait_for_text(".service tbody", MARKUP).await;
+    // More healthy services than the page shows, whose names come first.
+    for number in 0..50 {
+        put("service/register", json!({"Name": format!("api{number}")})).await;
+    }
+    browser.wait_for_text("main", "and 1 more services").await;
+    browser.wait_for_text(".service", "1 critical").await;
 }
 
 async fn change_a_key(browser: &Browser, cluster: &Cluster) {

@@ -86,6 +86,11 @@
 {{- with .Values.restore.to }}
 {{- $_ := set $flags "restore-to" . }}
 {{- end }}
+{{- if .Values.consul.enabled }}
+{{- $_ := set $flags "listen-consul-urls" (print $scheme "://0.0.0.0:8500") }}
+{{- $_ = set $flags "listen-consul-dns" "0.0.0.0:8600" }}
+{{- $_ = set $flags "consul-check-networks" (join "," .Values.consul.checkNetworks) }}
+{{- end }}
 {{- if .Values.neverStartEmpty }}
 {{- $_ := set $flags "never-start-empty" true }}
 {{- end }}
@@ -175,6 +180,11 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
+            {{- if .Values.consul.enabled }}
+            - {name: consul, containerPort: 8500}
+            - {name: dns, containerPort: 8600, protocol: UDP}
+            - {name: dns-tcp, containerPort: 8600}
+            {{- end }}
           # The start after a crash may read the whole store: allow ten minutes.
           startupProbe:
             httpGet: {path: /livez, port: metrics}

@@ -7,6 +7,11 @@ spec:
     {{- include "jangada.selector" . | nindent 4 }}
   ports:
     - {name: client, port: 2379}
+    {{- if .Values.consul.enabled }}
+    - {name: consul, port: 8500}
+    - {name: dns, port: 8600, protocol: UDP}
+    - {name: dns-tcp, port: 8600}
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -35,6 +40,10 @@ spec:
   ingress:
     - ports: [{port: 2379}]
       from: {{ toJson .Values.networkPolicy.clients }}
+    {{- if .Values.consul.enabled }}
+    - ports: [{port: 8500}, {port: 8600}, {port: 8600, protocol: UDP}]
+      from: {{ toJson .Values.networkPolicy.clients }}
+    {{- end }}
     # The release's own pods: members, and the migration.
     - ports: [{port: 2379}, {port: 2380}]
       from:

@@ -1435,29 +1435,30 @@ function locksView({ locks, more }) {
 
 // Consul's API keeps its catalog as JSON below these keys (docs/consul/reference.md).
 const CATALOG = { instances: "/consul/service/", checks: "/consul/check/", nodes: "/consul/node/" };
-const INSTANCES_LOADED_MAX = 2000;
-const RECORDS_LOADED_MAX = 20_000;
+const RECORDS_LOADED_MAX = 50_000;
+const SERVICES_SHOWN_MAX = 50;
 const INSTANCES_SHOWN_MAX = 50;
 // From the best to the worst.
 const HEALTH = new Map([["passing", "good"], ["warning", "warn"], ["critical", "bad"]]);
 
 // The objects below a prefix that the user may read. Other values are skipped, as the API does.
-async function records(prefix, limit, signal) {
+async function records(prefix, signal) {
   const ranges = await readable(prefix, signal);
   const parts = await Promise.all(ranges.map(({ from, end }) =>
-    range({ ...bounds(from, end), limit }, signal)));
+    range({ ...bounds(from, end), limit: RECORDS_LOADED_MAX }, signal)));
   const texts = parts.flatMap(({ kvs }) => kvs.map(({ value }) => textOf(value)));
   const objects = texts.filter(isJson).map((text) => JSON.parse(text));
-  return { list: objects.filter((it) => it?.Node), more: parts.some(({ more }) => more) };
+  const list = objects.filter((it) => it?.Node && !it.RemovedMs);
+  return { list, more: parts.some(({ more }) => more) };
 }
 
 async function loadServices(data, signal) {
   const name = bytesOf((state.route.find ?? "").toLowerCase());
   const [instances, checks, nodeChecks, nodes] = await Promise.all([
-    records(CATALOG.instances + name, INSTANCES_LOADED_MAX, signal),
-    records(CATALOG.checks + name, RECORDS_LOADED_MAX, signal),
-    records(`${CATALOG.checks}/`, RECORDS_LOADED_MAX, signal),
-    records(CATALOG.nodes, RECORDS_LOADED_MAX, signal),
+    records(CATALOG.instances + name, signal),
+    records(CATALOG.checks + name, signal),
+    records(`${CATALOG.checks}/`, signal),
+    records(CATALOG.nodes, signal),
   ]);
   const owner = (node, id) => JSON.stringify([node, id ?? ""]);
   const all = [...nodeChecks.list, ...checks.list.filter(({ ServiceID }) => ServiceID)];
@@ -1470,8 +1471,18 @@ async function loadServices(data, signal) {
     const worst = Math.max(0, ...own.map(rank));
     return { ...instance, Address: Address || addresses.get(Node), checks: own, worst };
   });
+  // The sort is stable, so the services come by their worst instance, and then by name.
+  joined.sort((a, b) => b.worst - a.worst);
   data.services = [...Map.groupBy(joined, ({ Service }) => String(Service).toLowerCase())];
   data.more = instances.more || checks.more;
+}
+
+// A badge for each status, with the number of its instances.
+function healthTally(instances) {
+  return [...HEALTH].map(([status, tone], rank) => {
+    const total = instances.filter(({ worst }) => worst === rank).length;
+    return total && [badge(tone, `${number(total)} ${status}`), " "];
+  });
 }
 
 function serviceCard([name, instances]) {
@@ -1486,25 +1497,25 @@ function serviceCard([name, instances]) {
       shown([Tags].flat().join(", ")),
       h("ul", checks.map(check), !checks.length && h("li.muted", "none"))],
   });
-  const tally = [...HEALTH].map(([status, tone], rank) => {
-    const total = instances.filter(({ worst }) => worst === rank).length;
-    return total && [badge(tone, `${number(total)} ${status}`), " "];
-  });
-  const worstFirst = instances.toSorted((a, b) => b.worst - a.worst).slice(0, INSTANCES_SHOWN_MAX);
+  const worstFirst = instances.slice(0, INSTANCES_SHOWN_MAX);
   const hidden = instances.length - worstFirst.length;
   return h("section.card.service", { "data-id": name },
-    h("div.title", h("h2.mono", shown(name)), h("span", tally)),
+    h("div.title", h("h2.mono", shown(name)), h("span", healthTally(instances))),
     table(["Instance", "Node", "Address", "Tags", "Checks"], worstFirst.map(row)),
     hidden && h("p.muted", `and ${number(hidden)} more`));
 }
 
 function servicesView({ services, more }) {
+  const cards = services?.slice(0, SERVICES_SHOWN_MAX).map(serviceCard);
+  const hidden = services && services.length - cards.length;
   return [
     heading("Services", searchField("Name begins with")),
-    h("p.muted", "Registered through Consul's API. A service's failing instances come first. ",
+    h("p.muted", "Registered through Consul's API. What is failing comes first. ",
       more && "The catalog is too large to load, so the counts are incomplete. Search by name."),
-    !services ? loading() : services.length ? services.map(serviceCard) : h("section.card",
+    services && h("p", healthTally(services.flatMap(([, instances]) => instances))),
+    !services ? loading() : services.length ? cards : h("section.card",
       empty(withCode("No service was found. Members take them with `--listen-consul-urls`."))),
+    hidden && h("p.muted", `and ${number(hidden)} more services; search by name`),
   ];
 }
 
