@@ -72,6 +72,7 @@ jobs:
           - eetcd
           - resty_etcd
           - consul
+          - consul_hosts
           - object_store
           - zookeeper_compare
           - zookeeper_move

@@ -45,9 +45,9 @@ def copy_binary(path, folder):
     return shutil.copy(path, folder / "jangada")
 
 
-def fetch(port, path, method="GET", body=None):
+def fetch(port, path, method="GET", body=None, host=HOST):
     """Returns the status and the text of an HTTP response."""
-    with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=20)) as connection:
+    with contextlib.closing(http.client.HTTPConnection(host, port, timeout=20)) as connection:
         connection.request(method, path, body)
         response = connection.getresponse()
         return response.status, response.read().decode(errors="replace")

@@ -1,8 +1,7 @@
 """What holds for all requests, and the endpoints that describe the server."""
 
 import re
-
-from servers import NODE
+from urllib.parse import quote
 
 
 def fresh(r):
@@ -64,7 +63,36 @@ def left_out(r):
     paths = ["query", "event/list", "connect/intentions", "config/service-defaults"]
     for path in [*paths, "coordinate/nodes", "operator/raft/configuration"]:
         r.status(path, f"GET {path}")
-    r.status("filter", f"GET catalog/nodes?filter=Node%3D%3D%22{NODE}%22")
+
+
+def filters(r):
+    for number, fields in enumerate([{"Tags": ["a"], "Meta": {"xy": "1"}}, {"Port": 80}]):
+        checks = [{"TTL": "1h", "Status": status} for status in ["passing", "warning"][number:]]
+        service = {"Name": "filtered", "ID": f"f{number}", "Checks": checks}
+        r.prepare("PUT agent/service/register", service | fields)
+    for name, text in {
+        "in": '"a" in Service.Tags',
+        "not-in": "a not in Service.Tags",
+        "key": "Service.Meta contains xy",
+        "part": "`1` in Service.ID",
+        "index": 'Service.Meta["xy"] == 1',
+        "missing-unequal": 'Service.Meta.xy != "1"',
+        "missing-equal": 'Service.Meta.xy == ""',
+        "missing-matches": 'Service.Meta.xy matches "1"',
+        "empty": "Service.Tags is empty and Node.Meta is not empty",
+        "any-check": 'Checks.CheckID == "service:f0:2"',
+        "any-other-check": "Checks.Status != warning",
+        "no-check": "not Checks.Status == warning",
+        "precedence": "Service.Port == 80 or Service.Port == 0 and Service.ID == x",
+        "pattern": 'Service.ID not matches "^f[1-9]$"',
+        "mesh": 'Service.Kind != "connect-proxy" and Service.Connect.Native == false',
+    }.items():
+        line = f"GET health/service/filtered?filter={quote(text)}"
+        r.ask(name, line, view=lambda entries: [entry["Service"]["ID"] for entry in entries])
+    r.status("misspelt", "GET catalog/nodes?filter=Nod+is+empty")
+    r.ask("elsewhere", "GET catalog/datacenters?filter=Nod+is+empty")
+    for number in range(2):
+        r.prepare(f"PUT agent/service/deregister/f{number}")
 
 
 def access_control(r):

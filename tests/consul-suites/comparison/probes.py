@@ -149,22 +149,3 @@ def reaping(r):
         time.sleep(seconds)
         for name in ["failed", "never-passed"]:
             r.ask(f"{name}-{phase}", f"GET health/service/{name}", view=len)
-
-
-def outage(r):
-    """Instances whose probes fail together stay, until too few are left to suggest an outage."""
-    closed = f"{HOST}:{r.server.http_port + 8}"
-    check = {"TCP": closed, "Interval": "5s", "DeregisterCriticalServiceAfter": "1m"}
-    # They must outnumber the passing probes of the scenarios that run at the same time.
-    ids = [f"cut-off-{number}" for number in range(20)]
-    for instance in ids:
-        r.prepare(REGISTER, {"Name": "cut-off", "ID": instance, "Check": check})
-
-    def left():
-        return len(r.call("GET health/service/cut-off").body)
-
-    time.sleep(100)
-    r.note("all-stay", left() == len(ids))
-    for instance in ids[2:]:
-        r.call(f"PUT agent/service/deregister/{instance}")
-    r.note("the-last-two-go", r.wait_until(lambda: left() == 0, 30))
