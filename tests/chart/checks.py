@@ -236,12 +236,12 @@ class Chart(unittest.TestCase):
 
     def test_the_members_serve_consuls_api(self):
         values = {"tls": {"mode": "none"}, "consul": {"enabled": True}}
-        with self.installed("consul", **values) as release:
+        with self.installed("jangada-consul", **values) as release:
             release.settled(3)
-            pod = "consul-0.consul-peers.default.svc.cluster.local"
+            pod = "jangada-consul-0.jangada-consul-peers.default.svc.cluster.local"
             sh(f"""curl -fX PUT {pod}:8500/v1/agent/service/register -d '{{"Name": "web"}}'""")
             self.assertEqual(len(release.keys("/consul/service/web/")), 1)
-            self.assertIn("8500/TCP,8600/UDP,8600/TCP", sh("kubectl get service consul"))
+            self.assertIn("8500/TCP,8600/UDP,8600/TCP", sh("kubectl get service jangada-consul"))
 
     def test_the_cluster_heals_and_scales_under_load(self):
         url = f"{S3.URL}/jangada/"
