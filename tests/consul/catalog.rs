@@ -1,4 +1,4 @@
-//! Filters, aliases, indexes, and health in a full store. Consul 1.7.3 gives the same answers.
+//! Filters, aliases, indexes, and health in a full store.
 
 use domain::base::iana::{Rcode, Rtype};
 use serde_json::{Value, json};

@@ -14,8 +14,8 @@ use serde_json::Value;
 
 use crate::error::{Error, Result};
 
-/// The most work of one query's filter, in bytes that are rendered or compared. That is about a
-/// second, and enough for a simple filter on 100,000 instances.
+/// The most work of one query's filter, in bytes that are rendered or compared. A simple filter
+/// counts for a few thousand on each instance.
 const WORK_MAX: usize = 1 << 28;
 
 /// The work for a value of JSON, beside its bytes.
