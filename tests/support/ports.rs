@@ -18,7 +18,8 @@ pub(crate) fn free_port() -> u16 {
     let mut taken = TAKEN.lock().expect("no test panics while it holds this");
     loop {
         let port = fastrand::u16(LOWEST..HIGHEST);
-        if !taken.contains(&port) && is_free(port) {
+        let is_of_a_base = BASE_PORTS.contains(&port.saturating_sub(20_000));
+        if !is_of_a_base && !taken.contains(&port) && is_free(port) {
             taken.insert(port);
             return port;
         }
@@ -44,15 +45,18 @@ const BASE_PORTS: std::ops::Range<u16> = 1100..2700;
 /// start 1,000 higher.
 const BASE_STEP: u16 = 10;
 
-/// A base for the ports of three members, of which all are free.
+/// A base for the ports of three members. Each member gets ten free ports that no other test of
+/// this process has received, or will receive.
 pub(crate) fn free_base_port() -> u16 {
-    loop {
-        let base = fastrand::u16(BASE_PORTS) / BASE_STEP * BASE_STEP;
-        let others = [20_000, 20_001, 30_000, 30_001];
-        let mut ports = (0..BASE_STEP).chain(others).map(|offset| base + offset);
-        let mut taken = TAKEN.lock().expect("nothing panics under the lock");
-        if ports.all(is_free) && taken.insert(base) && taken.insert(base + 1_000) {
-            return base;
-        }
-    }
+    let mut taken = TAKEN.lock().expect("nothing panics under the lock");
+    let mut bases = Vec::from_iter(BASE_PORTS.step_by(BASE_STEP.into()));
+    fastrand::shuffle(&mut bases);
+    let ports = |base: u16| {
+        let firsts = [0, 1_000, 20_000, 30_000].map(|offset| base + offset);
+        firsts.into_iter().flat_map(|first| first..first + BASE_STEP)
+    };
+    let is_unused = |port| !taken.contains(&port) && is_free(port);
+    let base = bases.into_iter().find(|base| ports(*base).all(is_unused)).expect("a free base");
+    taken.extend(ports(base));
+    base
 }
