@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use domain::base::iana::Rtype;
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -77,6 +77,25 @@ fn a_node_outlasts_a_restart_of_its_agent_and_the_loss_of_its_records_but_not_it
         assert_eq!(members[0].get("kv/lock").await[0]["Session"], Value::Null);
         let (_process, agent) = start_agent(&cluster, &members, "--data-dir=a").await;
         assert_eq!(agent.get("health/checks/web").await[0]["Status"], "critical");
+    });
+}
+
+#[test]
+fn thousands_of_sessions_end_with_a_short_failure_of_their_check() {
+    run(LIMIT, async {
+        let (cluster, members) = start(Plan::new(Program::Jangada, 1)).await;
+        let (_process, agent) = start_agent(&cluster, &members, "--data-dir=a").await;
+        agent.register("a", json!({"TTL": "1h", "Status": "passing"})).await;
+        let bound = || agent.session(json!({"Checks": ["serfHealth", "service:a"]}));
+        for _ in 0..100 {
+            join_all((0..20).map(|_| bound())).await;
+        }
+        let sessions = async || agent.get("session/list").await.as_array().map(Vec::len);
+        assert_eq!(sessions().await, Some(2000));
+        agent.put("agent/check/fail/service:a", "").await;
+        agent.put("agent/check/pass/service:a", "").await;
+        until(async || sessions().await.filter(|count| *count == 0)).await;
+        bound().await;
     });
 }
 

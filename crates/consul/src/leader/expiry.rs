@@ -12,7 +12,7 @@ use jangada_store::MemberApi;
 use super::{INTERVAL, pause_after};
 use crate::error::Result;
 use crate::member::{Member, Work, work};
-use crate::state::paths::{ALIVE, DELAYS, NODES, SESSIONS, TIMERS};
+use crate::state::paths::{ALIVE, BOUND, DELAYS, NODES, SESSIONS, TIMERS};
 use crate::state::records::{Check, Node, Source, Status};
 use crate::state::sessions::Session;
 use crate::state::{agents, catalog, kv, sessions, timers};
@@ -96,6 +96,10 @@ fn end_timer(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
         // That stops the timer once no lock is left, which may take further passes.
         if let Some(session) = txn.record::<Session>(path)? {
             return sessions::end(txn, &session.id);
+        }
+    } else if path.starts_with(BOUND) {
+        if !sessions::end_listed(txn, path)? {
+            return timers::expire(txn, path);
         }
     } else if let Some(check) =
         txn.record::<Check>(path)?.filter(|check| check.status != Status::Critical)

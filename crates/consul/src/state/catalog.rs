@@ -256,8 +256,8 @@ pub(super) fn put_check(txn: &mut Transaction<'_>, mut check: Check) -> Result<(
     if old.as_ref() == Some(&check) { Ok(()) } else { save_check(txn, &check) }
 }
 
-/// Writes a check. If the check is critical, the sessions that depend on it end in the same
-/// transaction, so that no session can survive a short failure.
+/// Writes a check. If the check is critical, the sessions that depend on it end with it, so that
+/// no session can survive a short failure.
 pub(crate) fn save_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
     let path = check.path();
     txn.put_record(&path, check);
@@ -306,13 +306,9 @@ pub(super) fn erase_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()
 fn remove_node(txn: &mut Transaction<'_>, node: &str) -> Result<()> {
     let path = paths::node(node);
     txn.require(Right::Write, &path)?;
-    let bound = paths::bound_to(&path);
     let is_empty = erase_all(txn, Kind::Service, node, erase_instance)?
         && erase_all(txn, Kind::Check, node, erase_check)?
-        && txn.remove_in_steps(&bound, |txn, entry| {
-            txn.delete(&entry.path_after(""));
-            sessions::end(txn, &entry.path_after(&bound))
-        })?;
+        && sessions::end_listed(txn, &paths::bound_to(&path))?;
     if is_empty && txn.get(&path)?.is_some() {
         txn.delete(&path);
     }

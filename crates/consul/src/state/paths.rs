@@ -45,6 +45,7 @@ pub(crate) const SERVICES: &str = "service/";
 pub(crate) const CHECKS: &str = "check/";
 /// The prefix of the keys that mark a started TTL. The path of the session or check follows it.
 pub(crate) const TIMERS: &str = "timer/";
+pub(crate) const BOUND: &str = "bound/";
 /// As [`TIMERS`], but each key has a lease, and so disappears when the TTL runs out.
 pub(crate) const ALIVE: &str = "alive/";
 
@@ -87,7 +88,7 @@ pub(crate) fn held_by(session: &str) -> String {
 
 /// Returns the prefix that lists the sessions which end with the node or the check at `path`.
 pub(crate) fn bound_to(path: &str) -> String {
-    format!("bound/{path}/")
+    format!("{BOUND}{path}/")
 }
 
 pub(crate) fn node(node: &str) -> String {

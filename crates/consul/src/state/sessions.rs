@@ -38,9 +38,6 @@ const TTL_FACTOR: u64 = 2;
 /// The longest lock-delay that takes effect, as in Consul.
 const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// The most sessions that depend on one check. All end in the transaction that fails the check.
-const SESSIONS_OF_CHECK_MAX: i64 = 1024;
-
 /// The stored record of a session.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -106,16 +103,11 @@ pub(crate) fn create(txn: &mut Transaction<'_>, session: &Session, own_node: &st
         match check.filter(|check| !check.is_hidden()) {
             None if id == SERF_HEALTH => {}
             None => return Err(Error::failed(format!("Missing check '{id}' registration"))),
-            Some(check) if check.status == Status::Critical => {
-                return Err(Error::failed(format!("Check '{id}' is in critical state")));
-            }
             Some(check)
-                if txn.peek_count(&paths::bound_to(&check.path()))? >= SESSIONS_OF_CHECK_MAX =>
+                if check.status == Status::Critical
+                    || timers::has_expired(txn, &paths::bound_to(&check.path()))? =>
             {
-                return Err(Error::bad_request(format!(
-                    "Check '{id}' has {SESSIONS_OF_CHECK_MAX} sessions; destroy some, or give \
-                     them a TTL and no checks"
-                )));
+                return Err(Error::failed(format!("Check '{id}' is in critical state")));
             }
             Some(check) => bound_to.push(check.path()),
         }
@@ -171,7 +163,19 @@ pub(crate) fn bound_to(txn: &mut Transaction<'_>, path: &str) -> Result<Vec<Stri
     Ok(txn.list_keys(&prefix)?.iter().map(|row| row.path_after(&prefix)).collect())
 }
 
-/// Ends the sessions that depend on the node or the check at `path`, which has failed or is gone.
+/// Ends the sessions that depend on the check at `path`, which has failed or is gone. If they are
+/// too many for one transaction, an expired timer makes the leader end the rest, even if the check
+/// passes again. Until then the check takes no new session.
 pub(crate) fn end_bound_to(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
-    bound_to(txn, path)?.iter().try_for_each(|id| end(txn, id))
+    let bound = paths::bound_to(path);
+    if end_listed(txn, &bound)? { Ok(()) } else { timers::expire(txn, &bound) }
+}
+
+/// Ends the sessions that are listed below the prefix `bound`. Returns false if some are left for
+/// another transaction.
+pub(crate) fn end_listed(txn: &mut Transaction<'_>, bound: &str) -> Result<bool> {
+    txn.remove_in_steps(bound, |txn, entry| {
+        txn.delete(&entry.path_after(""));
+        end(txn, &entry.path_after(bound))
+    })
 }

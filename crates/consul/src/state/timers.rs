@@ -32,7 +32,7 @@ pub(crate) fn stop(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
 }
 
 /// Makes the TTL of the record at `path` run out at once, whether or not it has one.
-pub(super) fn expire(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
+pub(crate) fn expire(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
     txn.put(&format!("{TIMERS}{path}"), "");
     txn.delete_leased(&format!("{ALIVE}{path}"))
 }

@@ -292,6 +292,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns how many keys are stored below `prefix`. The read is not recorded.
+    #[cfg(test)]
     pub(crate) fn peek_count(&self, prefix: &str) -> Result<i64> {
         let count = RangeRequest { count_only: true, ..Span::below(prefix).request() };
         Ok(self.store.range(&count).1?.count)
