@@ -78,7 +78,8 @@ impl std::fmt::Debug for Options {
 
 /// The agent's network and disk.
 pub trait Host: Send + Sync + 'static {
-    /// Sends a request to the member with this number. The future may never end.
+    /// Sends a request to the member with this number. The future may never end. If the request
+    /// has a limiter's `Share` as an extension, that pays for the response.
     fn send(
         &self,
         member: usize,

@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::request::Parts;
 use http::{Method, Response, StatusCode, header};
-use jangada_listen::ShutdownSignal;
+use jangada_listen::{ResponseMemory, ShutdownSignal};
 use jangada_ops::Runtime;
 use jangada_ops::prometheus::{Expose, Exposition};
 
@@ -19,11 +19,11 @@ use super::{Agent, State};
 use crate::dns::{self, DnsServer, Transport};
 use crate::error::{Error, Result};
 use crate::http::{
-    Call, HttpServer, NODE_HEADER, Parameters, Report, Request, charge_body, describe_agent,
-    indent, may_indent, response_of, token_of,
+    Call, HttpServer, NODE_HEADER, Parameters, Report, Request, describe_agent, indent, may_indent,
+    response_of, token_of,
 };
 use crate::member::{Caller, Server};
-use crate::queries::{Page, answer_from_units};
+use crate::queries::{Page, Query, answer_from_units};
 use crate::settings::Settings;
 use crate::state::agents::{ClusterFacts, UnitId};
 
@@ -54,12 +54,13 @@ impl<R: Runtime> HttpServer for Agent<R> {
         self.metrics.requests.increment();
         caller.share.count_request();
         let parameters = Parameters::of(&head.uri);
-        let response = match Box::pin(self.answer_itself(&head, &parameters, &body)).await {
+        let response = match Box::pin(self.answer_itself(&caller, &head, &parameters, &body)).await
+        {
             Ok(Some(page)) if parameters.has("pretty") && may_indent(&page) => {
                 Ok(response_of(Page { body: indent(&caller, page.body).await, ..page }))
             }
             Ok(Some(page)) => Ok(response_of(page)),
-            Ok(None) => self.forward(head, &parameters, body).await,
+            Ok(None) => self.forward(&caller, head, &parameters, body).await,
             Err(error) => Err(error),
         };
         let response = response
@@ -67,7 +68,7 @@ impl<R: Runtime> HttpServer for Agent<R> {
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
             self.metrics.failed_requests.increment();
         }
-        response.map(|body| charge_body(&caller, body))
+        response
     }
 }
 
@@ -106,6 +107,7 @@ impl<R: Runtime> Agent<R> {
     /// Returns `None` if the request is for a member.
     async fn answer_itself(
         self: &Arc<Self>,
+        caller: &Caller,
         head: &Parts,
         parameters: &Parameters,
         body: &Bytes,
@@ -155,18 +157,25 @@ impl<R: Runtime> Agent<R> {
                 ))));
             }
             Call::Query(query, ..) if is_open => {
-                let state = self.state();
-                let shown = state.registry.entries().values().filter(|entry| !entry.is_removed);
-                return answer_from_units(
-                    &query,
-                    &Vec::from_iter(shown.map(|entry| &entry.unit)),
-                    &settings.datacenter,
-                );
+                return self.list(caller, &query, &settings.datacenter).await;
             }
             _ => return Ok(None),
         };
         let token = token_of(head, parameters).map(String::from_utf8_lossy);
         self.edit(&edit, token.as_deref()).await.and(done)
+    }
+
+    /// Answers a read of the registry, once there is memory for the answer.
+    async fn list(&self, caller: &Caller, query: &Query, datacenter: &str) -> Result<Option<Page>> {
+        let read = || {
+            let state = self.state();
+            let shown = state.registry.entries().values().filter(|entry| !entry.is_removed);
+            let units = Vec::from_iter(shown.map(|entry| &entry.unit));
+            std::future::ready(answer_from_units(query, &units, datacenter))
+        };
+        let bytes_of = |page: &Option<Page>| page.as_ref().map_or(0, |page| page.body.len());
+        let (page, mut memory) = ResponseMemory::for_result(&caller.share, read, bytes_of).await?;
+        Ok(page.map(|page| Page { body: memory.finish(page.body), ..page }))
     }
 
     /// Whether a member has to judge a request. Until one has answered, a token of its own tells
@@ -261,6 +270,7 @@ impl<R: Runtime> Agent<R> {
 
     async fn forward(
         &self,
+        caller: &Caller,
         head: Parts,
         parameters: &Parameters,
         body: Bytes,
@@ -274,6 +284,7 @@ impl<R: Runtime> Agent<R> {
         let mut request = http::Request::builder()
             .method(&head.method)
             .uri(path)
+            .extension(caller.share.clone())
             .header(NODE_HEADER, &self.options.node);
         for (name, value) in
             head.headers.iter().filter(|(name, _)| FORWARDED_HEADERS.contains(&name.as_str()))

@@ -13,8 +13,10 @@ use futures_util::future::BoxFuture;
 use http::uri::Authority;
 use http::{Request, Response, header};
 use http_body_util::{BodyExt, Full};
+use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
+use jangada_listen::{ResponseMemory, Share};
 use jangada_tls::Dialer;
 use tokio::net::{TcpStream, UdpSocket};
 
@@ -127,6 +129,7 @@ impl System {
             .connection_to(member)
             .await
             .map_err(|error| SendError::NotSent(error.to_string()))?;
+        let share = request.extensions_mut().remove::<Share>();
         let sent = sender.try_send_request(request.map(Full::new)).await;
         let response = sent.map_err(|mut error| match error.take_message() {
             Some(_) => SendError::NotSent(error.into_error().to_string()),
@@ -136,12 +139,13 @@ impl System {
             None => SendError::InDoubt(error.into_error().to_string()),
         })?;
         let (head, body) = response.into_parts();
-        let body = body.collect().await.map_err(|error| SendError::InDoubt(error.to_string()))?;
+        let body =
+            read_body(body, share).await.map_err(|error| SendError::InDoubt(error.to_string()))?;
         let mut idle = self.idle();
         if idle.len() < IDLE_MAX {
             idle.push((member, sender, Instant::now()));
         }
-        Ok(Response::from_parts(head, body.to_bytes()))
+        Ok(Response::from_parts(head, body))
     }
 
     async fn connection_to(&self, member: usize) -> io::Result<Sender> {
@@ -205,6 +209,26 @@ impl Host for System {
         }
         Ok(files)
     }
+}
+
+/// Reads a member's response. One for a program waits in the socket until the program's `share` has
+/// the memory for it. A member always announces the length.
+async fn read_body(mut body: Incoming, share: Option<Share>) -> io::Result<Bytes> {
+    let length = body.size_hint().exact().and_then(|length| usize::try_from(length).ok());
+    let length = length.ok_or_else(|| io::Error::other("the response has no Content-Length"))?;
+    let memory = match share {
+        Some(share) => Some(ResponseMemory::wait_for(&share, length).await),
+        None => None,
+    };
+    let mut bytes = Vec::new();
+    bytes.try_reserve_exact(length)?;
+    while let Some(frame) = body.frame().await {
+        bytes.extend_from_slice(&frame.map_err(io::Error::other)?.into_data().unwrap_or_default());
+    }
+    Ok(match memory {
+        Some(mut memory) => memory.finish(bytes.into()),
+        None => bytes.into(),
+    })
 }
 
 /// Returns the file at `path`, or the files of JSON and HCL in that folder, sorted by name.

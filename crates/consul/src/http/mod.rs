@@ -403,7 +403,7 @@ pub(crate) async fn indent(caller: &Caller, body: Bytes) -> Bytes {
 /// Charges a large body to the limiter until it is sent. A body that many responses share is
 /// charged only once. This does not wait, because the body exists already: it comes from the cache,
 /// or its transaction has waited for the memory.
-pub(crate) fn charge_body(caller: &Caller, body: Bytes) -> Bytes {
+fn charge_body(caller: &Caller, body: Bytes) -> Bytes {
     if body.len() < SMALL_BYTES { body } else { caller.share.hold(&body) }
 }
 

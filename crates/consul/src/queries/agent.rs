@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use bytes::BufMut;
 use http::{HeaderValue, StatusCode};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 use super::catalog::{ShownCheck, Tags, instances_of_node};
 use super::json::{Array, Object};
 use super::{Answer, NodeFilter, Page, Query, Subject, json};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::filter::Filter;
 use crate::state::agents::Unit;
 use crate::state::catalog::{all_on_node, find};
@@ -51,9 +52,21 @@ pub(crate) fn answer_from_units(
     page.map(Some)
 }
 
+/// The largest list of an agent. Its registry is far smaller, but each check repeats its instance's
+/// tags, and each instance the node's checks.
+const LIST_BYTES_MAX: usize = 64 << 20;
+
 /// Returns a page of JSON, within the budget of the transaction if there is one.
 fn render(txn: Option<&mut Transaction<'_>>, value: &impl Serialize) -> Result<Page> {
-    txn.map_or_else(|| Ok(Page::json(value)), |txn| Page::render(txn, value))
+    if let Some(txn) = txn {
+        return Page::render(txn, value);
+    }
+    let mut writer = Vec::new().limit(LIST_BYTES_MAX).writer();
+    serde_json::to_writer(&mut writer, value).map_err(|_| {
+        let text = format!("The list exceeds {} MiB. Use a filter.", LIST_BYTES_MAX >> 20);
+        Error::Refused(StatusCode::PAYLOAD_TOO_LARGE, text)
+    })?;
+    Ok(Page::of_json(writer.into_inner().into_inner()))
 }
 
 /// Returns the node's instances, in an object by their IDs.
