@@ -4,7 +4,8 @@
 //! which is a [`raw::StateMachine`](crate::raw::StateMachine). Each of its entries holds a
 //! [`SessionCommand`], and each of its replies is a [`SessionReply`].
 
-pub use crate::typed::durable::Step;
+pub use crate::typed::durable::{Step, WRAPPER_KEY};
+pub use crate::typed::encoding::{decode_value, encode_value};
 pub use crate::typed::replica::Replica;
 pub use crate::typed::sessions::{
     SessionCommand, SessionRefusal, SessionReply, SessionTable, SessionTableError,

@@ -32,8 +32,8 @@
 //! Invariants:
 //! 1. A member receives only messages for its own generation, from hosts whose incarnation ID the
 //!    root member has durably recorded.
-//! 2. `Removed` and `Deleted` are based on committed entries, so a single such answer is enough
-//!    to remove a member.
+//! 2. `Removed` and `Deleted` are based on committed entries or on `force_delete`, so a single such
+//!    answer is enough to remove a member.
 
 use std::sync::atomic::Ordering;
 

@@ -166,7 +166,7 @@ impl SharedHost {
     }
 
     pub(crate) fn new_group_id(&self) -> GroupId {
-        GroupId(self.next_random())
+        GroupId(self.next_random() | GroupId::DRAWN_MIN.0)
     }
 
     /// A random number other than 0.

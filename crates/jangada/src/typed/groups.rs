@@ -56,6 +56,24 @@ impl<S: Replicated> Groups<S> {
         self.raw.create(hosts)
     }
 
+    /// As [`Groups::create`], or as [`Groups::restore`] with a backup, but with an ID of your own,
+    /// below [`GroupId::DRAWN_MIN`]. If you record the ID first, you can recognise a group that a
+    /// crash has left behind.
+    ///
+    /// **Use each ID in one call only, also if that call fails.** Two hosts that are given the same
+    /// ID found two groups, whose members take each other for their peers.
+    ///
+    /// # Errors
+    /// As those two methods, and [`GroupError::IdInUse`] if this host knows the ID.
+    pub fn create_as(
+        &self,
+        id: GroupId,
+        backup: Option<Box<dyn Read + Send>>,
+        hosts: &[NodeId],
+    ) -> ResponseFuture<Result<GroupId, GroupError>> {
+        self.raw.create_as(id, backup, hosts)
+    }
+
     /// The handle of this host's member of a group. The handle proposes, reads, opens sessions and
     /// writes backups, and names members by the IDs of their hosts.
     ///
@@ -145,6 +163,15 @@ impl<S: Replicated> Groups<S> {
     /// If the group has no member here or no leader: see [`GroupError`].
     pub fn delete(&self, id: GroupId) -> ResponseFuture<Result<(), GroupError>> {
         self.raw.delete(id)
+    }
+
+    /// Deletes a group that has no leader, **with its data**. The member on this host goes at once,
+    /// and each other member when it next contacts this host. Until then, they may still serve.
+    ///
+    /// # Errors
+    /// [`GroupError::NotHere`].
+    pub fn force_delete(&self, id: GroupId) -> ResponseFuture<Result<(), GroupError>> {
+        self.raw.force_delete(id)
     }
 
     /// Splits a group in two, and resolves with the ID of the new group once both serve.

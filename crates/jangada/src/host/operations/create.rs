@@ -64,8 +64,7 @@ impl GroupOperation for Create {
                 Phase::Checking(timer, backup) => {
                     ready!(check_hosts(timer, &self.hosts, context))?;
                     if !context.open_founder(backup.take()) {
-                        // The random ID is in use. The caller's next attempt draws another.
-                        return Poll::Ready(Err(GroupError::Busy));
+                        return Poll::Ready(Err(GroupError::IdInUse(group)));
                     }
                     Phase::Founding(ProblemTimer::default())
                 }

@@ -1,4 +1,4 @@
-//! Removes a failed member from this host, without asking its group.
+//! Removes a member from this host, without asking its group.
 //!
 //! Moving a member away and deleting a group both need a running leader. So if all members of a
 //! group have failed, they would stay on their hosts for ever, and a member with corrupted entries
@@ -35,6 +35,29 @@ impl GroupOperation for Discard {
                 Poll::Ready(Err(GroupError::NotFailed(self.0)))
             }
             None => Poll::Ready(Err(unavailable(self.0, None))),
+        }
+    }
+}
+
+/// The operation `force_delete`. Its tombstone tells the other members that the group is deleted.
+pub(super) struct ForceDelete(pub(super) GroupId);
+
+impl GroupOperation for ForceDelete {
+    type Output = ();
+
+    fn group(&self) -> GroupId {
+        self.0
+    }
+
+    fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<()> {
+        match context.state() {
+            Some(MemberState::Opening | MemberState::Running | MemberState::Failed(_)) => {
+                context.remove(true);
+                Poll::Pending
+            }
+            Some(MemberState::Closing) => Poll::Pending,
+            Some(MemberState::Deleted) => Poll::Ready(Ok(())),
+            Some(MemberState::Removed) | None => Poll::Ready(Err(GroupError::NotHere(self.0))),
         }
     }
 }

@@ -18,6 +18,9 @@ pub enum GroupError {
     /// The group was deleted, and IDs are never reused.
     #[error("group {0} was deleted; nothing was changed, create a new group if you need one")]
     Deleted(GroupId),
+    /// This host has, or has had, a member of a group with the ID of the new one.
+    #[error("the ID {0} has been used before; nothing was changed, take a new one")]
+    IdInUse(GroupId),
     /// The member on this host does not serve yet.
     #[error(
         "this host is still opening its member of group {0}; nothing was changed, try again in a \

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::create::Create;
 use super::delete::Delete;
-use super::discard::Discard;
+use super::discard::{Discard, ForceDelete};
 use super::force::Force;
 use super::moving::{Move, hosts_of};
 use super::observer::{Observer, unavailable};
@@ -57,7 +57,17 @@ impl<M: StateMachine> Groups<M> {
 
     /// Creates a group, as [`crate::Groups::create`] describes.
     pub fn create(&self, hosts: &[NodeId]) -> Response<GroupId> {
-        self.operations.create(hosts, None)
+        self.create_as(self.operations.host.new_group_id(), None, hosts)
+    }
+
+    /// Creates a group with a given ID, as [`crate::Groups::create_as`] describes.
+    pub fn create_as(
+        &self,
+        id: GroupId,
+        backup: Option<Box<dyn Read + Send>>,
+        hosts: &[NodeId],
+    ) -> Response<GroupId> {
+        self.operations.create(id, backup.map(Backup::new), hosts)
     }
 
     /// The handle of this host's member of a group. Its [`Status`](crate::raw::Status) and its
@@ -133,7 +143,7 @@ impl<M: StateMachine> Groups<M> {
         backup: impl Read + Send + 'static,
         hosts: &[NodeId],
     ) -> Response<GroupId> {
-        self.operations.create(hosts, Some(Backup::new(Box::new(backup))))
+        self.create_as(self.operations.host.new_group_id(), Some(Box::new(backup)), hosts)
     }
 
     /// Forces a group that has lost its quorum, as [`crate::Groups::force_single_member`]
@@ -145,6 +155,11 @@ impl<M: StateMachine> Groups<M> {
     /// Removes a failed member with its data, as [`crate::Groups::discard`] describes.
     pub fn discard(&self, id: GroupId) -> Response<()> {
         self.operations.submit(Ok(Discard(id)))
+    }
+
+    /// Deletes a group without its quorum, as [`crate::Groups::force_delete`] describes.
+    pub fn force_delete(&self, id: GroupId) -> Response<()> {
+        self.operations.submit(Ok(ForceDelete(id)))
     }
 }
 
@@ -158,8 +173,8 @@ struct Operations {
 }
 
 impl Operations {
-    fn create(&self, hosts: &[NodeId], backup: Option<Backup>) -> Response<GroupId> {
-        self.submit(sorted(hosts).map(|hosts| Create::new(self.host.new_group_id(), hosts, backup)))
+    fn create(&self, id: GroupId, backup: Option<Backup>, hosts: &[NodeId]) -> Response<GroupId> {
+        self.submit(sorted(hosts).map(|hosts| Create::new(id, hosts, backup)))
     }
 
     fn set_hosts(&self, id: GroupId, hosts: &[NodeId]) -> Response<()> {

@@ -8,6 +8,9 @@ use super::observer::{Observer, Step};
 use super::records::{ChangedRow, MARK_KEY, Mark};
 use crate::typed::machine::{Context, Replicated};
 
+/// The key of the record that [`Batch::delegate`] adds. It lies above the IDs of all sessions.
+pub const WRAPPER_KEY: u64 = i64::MAX as u64;
+
 /// The application's function that applies one command.
 type Execute<'a, C, R> = dyn FnMut(C, &Context) -> Result<R, StorageError> + 'a;
 
@@ -56,6 +59,31 @@ impl<'a, D: Replicated> Batch<'a, D> {
         let (_, rows) = progress.outcome.get_or_init(|| (mark, sessions));
         progress.observer.notify(Step::CommandsDone);
         Ok(Records { rows: rows.iter(), progress })
+    }
+
+    /// Turns this into a batch of another state machine `I`, for a state machine that wraps `I`.
+    /// `apply` receives each command with a function that applies one of `I`. It may also set a
+    /// value, which is stored in `I`'s transaction as the record [`WRAPPER_KEY`]. The wrapper must
+    /// leave that record out of its own `records`.
+    pub fn delegate<I: Replicated>(
+        self,
+        mut apply: impl FnMut(
+            D::Command,
+            &mut dyn FnMut(I::Command) -> Result<I::Reply, StorageError>,
+            &mut Option<Vec<u8>>,
+        ) -> Result<D::Reply, StorageError>
+        + 'a,
+    ) -> Batch<'a, I> {
+        let Batch { run, progress } = self;
+        let run: Run<'a, I::Command, I::Reply> = Box::new(move |inner| {
+            let mut value = None;
+            let mut changes = run(&mut |command, context| {
+                apply(command, &mut |command| inner(command, context), &mut value)
+            })?;
+            changes.sessions.extend(value.map(|value| (WRAPPER_KEY, Some(value))));
+            Ok(changes)
+        });
+        Batch { run, progress }
     }
 }
 

@@ -43,7 +43,7 @@ mod storage;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use batch::{Batch, Record, Records};
+pub use batch::{Batch, Record, Records, WRAPPER_KEY};
 pub use observer::Step;
 
 use crate::machine::snapshot::View;

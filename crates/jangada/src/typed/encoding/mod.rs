@@ -109,6 +109,24 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     Decoder::of_command(bytes).read_to_end()
 }
 
+/// Encodes any value as commands are encoded, for example to send it to another process.
+///
+/// # Errors
+/// Those of the value's `Serialize`.
+pub fn encode_value(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(2 * COMMAND_BYTES_TYPICAL);
+    write(value, &mut bytes)?;
+    Ok(bytes)
+}
+
+/// Decodes what [`encode_value`] has written. The bytes may come from anyone.
+///
+/// # Errors
+/// If the bytes are no such value, or have more than 256 levels.
+pub fn decode_value<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+    decode(bytes).map_err(|Error(error)| error)
+}
+
 /// Appends a command to an entry's buffer, and checks that it can be decoded again.
 ///
 /// A committed command that cannot be decoded would stop every member, again after each restart.
