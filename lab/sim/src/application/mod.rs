@@ -9,7 +9,7 @@ pub mod tally;
 pub(crate) mod calls;
 pub(crate) mod comparison;
 pub(crate) mod files;
-pub(crate) mod outline;
+pub mod outline;
 pub(crate) mod subject;
 
 use std::fmt::Debug;

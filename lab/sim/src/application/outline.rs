@@ -8,7 +8,7 @@ use std::fmt::{self, Display};
 
 /// A printed value, such as `Stock { tea: 3 }`, or one of its parts, such as `tea: 3`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(crate) struct Outline {
+pub struct Outline {
     /// The field's name or the map's key; empty for an element.
     label: String,
     /// The value's text without its parts: `Stock {}`.
@@ -26,7 +26,7 @@ pub(crate) struct Difference {
 
 impl Outline {
     /// Parses any text, and leaves out the fields with these names.
-    pub(crate) fn parse(mut text: &str, ignored: &[&str]) -> Outline {
+    pub fn parse(mut text: &str, ignored: &[&str]) -> Outline {
         let mut parts = Vec::new();
         while !text.is_empty() {
             parts.extend(parse_parts(&mut text, ignored));

@@ -253,7 +253,7 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
     pub fn try_test(&self) -> Result<Calls, TestFailure> {
         self.check_alone().map_err(|failure| without_seed(&failure, failure.reason.clone()))?;
         // Seeds come first, because their failures can be shrunk and replayed.
-        let swept = self.run_seeds()?;
+        let swept = test_seeds(self, &self.plan, &self.seeds, SHRINK_RUNS_MAX)?;
         let scripted = self.run_script()?;
         let mut calls = Calls::none(match self.workload.source {
             Source::Memory(..) => calls::IN_MEMORY,
@@ -304,30 +304,6 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
         Ok(held.counts)
     }
 
-    fn run_seeds(&self) -> Result<Counts, TestFailure> {
-        let first = variable(SEED_VARIABLE);
-        let count = self.seeds.end.saturating_sub(self.seeds.start);
-        let seed = Seed::Number(first.unwrap_or(self.seeds.start));
-        let options = SweepOptions {
-            plan: Plan { seed, ..self.plan.clone() },
-            seeds_max: variable(SEEDS_VARIABLE).unwrap_or(if first.is_some() { 1 } else { count }),
-            worlds: vec![self],
-            threads: std::thread::available_parallelism().map_or(1, usize::from),
-        };
-        let progress = sweep(&options, |_| Next::Seed).map_err(|failed| {
-            let FailedSeed { plan, failure, .. } = *failed;
-            let found = explain_and_shrink(self, &plan, &failure, SHRINK_RUNS_MAX, |_| Next::Seed);
-            let Failure { invariant, reason, .. } = *found.first.failure;
-            let (seed, smallest) = (plan.seed, found.smallest);
-            let report = format!(
-                "seed {seed} fails: {reason}\n\nThe smallest run found that fails in the same \
-                 way:\n{smallest}\n\nTo replay the seed, set {SEED_VARIABLE}={seed}."
-            );
-            TestFailure { invariant, reason, seed: Some(seed), report }
-        })?;
-        Ok(progress.counts)
-    }
-
     fn run_cluster(
         &self,
         plan: &Plan,
@@ -359,6 +335,46 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Scenario for Simulation<S> {
         let mut world = plan.world();
         world.member.snapshot_chunk_bytes = world.member.snapshot_chunk_bytes.max(CHUNK_BYTES_MIN);
         self.run_cluster(plan, world, None)
+    }
+}
+
+/// Runs these seeds of a scenario, or those that the [environment](Simulation::seeds) names, and
+/// returns their counts.
+///
+/// # Errors
+/// The first failure, which is shrunk in at most `shrink_runs_max` runs.
+pub fn test_seeds(
+    scenario: &dyn Scenario,
+    plan: &Plan,
+    seeds: &Range<u64>,
+    shrink_runs_max: u32,
+) -> Result<Counts, TestFailure> {
+    let first = variable(SEED_VARIABLE);
+    let count = seeds.end.saturating_sub(seeds.start);
+    let seed = Seed::Number(first.unwrap_or(seeds.start));
+    let options = SweepOptions {
+        plan: Plan { seed, ..plan.clone() },
+        seeds_max: variable(SEEDS_VARIABLE).unwrap_or(if first.is_some() { 1 } else { count }),
+        worlds: vec![scenario],
+        threads: std::thread::available_parallelism().map_or(1, usize::from),
+    };
+    let progress = sweep(&options, |_| Next::Seed).map_err(|failed| {
+        let FailedSeed { plan, failure, .. } = *failed;
+        let found = explain_and_shrink(scenario, &plan, &failure, shrink_runs_max, |_| Next::Seed);
+        let Failure { invariant, reason, .. } = *found.first.failure;
+        let (seed, smallest) = (plan.seed, found.smallest);
+        let report = format!(
+            "seed {seed} fails: {reason}\n\nThe smallest run found that fails in the same \
+             way:\n{smallest}\n\nTo replay the seed, set {SEED_VARIABLE}={seed}."
+        );
+        TestFailure { invariant, reason, seed: Some(seed), report }
+    })?;
+    Ok(progress.counts)
+}
+
+impl From<Violation> for TestFailure {
+    fn from(violation: Violation) -> TestFailure {
+        without_seed(&failure_of(&violation), violation.to_string())
     }
 }
 
