@@ -139,7 +139,10 @@ impl World {
 
     /// Draws whether a bit flips in the log of a host that is about to start.
     pub(crate) fn flip_bit(&mut self, host: NodeId) -> Option<Bit> {
-        if !self.may_damage() || self.servers[host].is_full() || !self.draw(Fault::BitFlipped, 1) {
+        if !self.may_damage(host)
+            || self.servers[host].is_full()
+            || !self.draw(Fault::BitFlipped, 1)
+        {
             return None;
         }
         let disk = &self.servers[host].log_disk;
@@ -180,9 +183,8 @@ impl World {
         self.now_us() + self.chaos.between(low, high)
     }
 
-    /// Until the first range has three voters, one disk holds all of it.
-    fn may_damage(&self) -> bool {
-        self.damage.is_none() && self.checker.has_served()
+    fn may_damage(&self, host: NodeId) -> bool {
+        self.damage.is_none() && self.answered > 0 && !self.checker.is_one_of_two(host)
     }
 
     fn inject_network_faults(&mut self) {
@@ -302,9 +304,9 @@ impl World {
         if !self.draw(Fault::DiskRolledBack, RARE_TIMES) {
             return;
         }
-        if self.may_damage() {
+        if self.may_damage(host) {
             self.take_image(host);
-        } else if self.is_image_recognised(host) {
+        } else if self.is_image_recognised(host) && !self.checker.is_one_of_two(host) {
             self.roll_back(host);
         }
     }

@@ -12,12 +12,11 @@ use jangada::driver::{
 use jangada::{GroupId, Index, NodeId, RoleKind, Term};
 use jangada_net::{PeerMessage, Route};
 use jangada_raft::{Raft, SoftState};
-use jangada_sharded::range::Span;
 use jangada_sim::invariants::{Durable, Invariants, Violation, Written};
 use jangada_wal::Recovered;
 
-use crate::journal::{Journal, Name, Subject};
-use crate::machine::{Applied, CommandEffect};
+use crate::journal::{Journal, Name};
+use crate::machine::Applied;
 use crate::world::Stopped;
 
 /// A violation, with the group that it concerns.
@@ -56,9 +55,8 @@ struct GroupRecord {
     /// For each host whose member counts only two voters at present: the other voter's host.
     partners: BTreeMap<NodeId, NodeId>,
     is_deleted: bool,
-    /// Its keys, as the member that is furthest ahead has them, and the entry that set them.
-    span: Option<Span>,
-    span_index: Index,
+    /// Whether it has served a client, or a host has seen it in the directory.
+    is_listed: bool,
     /// The last write that any member has applied.
     write_index: Index,
     /// Its voters after the newest change that is complete, and the entry of that change.
@@ -72,8 +70,6 @@ struct GroupRecord {
 #[derive(Default)]
 pub(crate) struct Checker {
     groups: BTreeMap<GroupId, GroupRecord>,
-    /// The group that has last applied a write of each key.
-    servers_of_keys: BTreeMap<String, GroupId>,
     /// Every member that has become a leader, in the order in which they did.
     pub(crate) elections: Vec<(GroupId, Term, NodeId)>,
     /// How often a member was inspected: once in a quiet step, and twice in a full one.
@@ -108,28 +104,27 @@ impl Checker {
 
     /// Whether nothing is promised of a group. A new group begins with one voter and may grow to
     /// two first, so one damaged disk can take its quorum. That of the second voter counts only
-    /// until the group has outgrown them. The first range has grown before any damage.
+    /// until the group has outgrown them. A range has grown before it is listed.
     pub(crate) fn is_excused(&self, group: GroupId) -> bool {
         self.groups.get(&group).zip(self.damaged).is_some_and(|(record, damaged)| {
             let is_partner = record.partners.values().any(|partner| *partner == damaged);
             let is_needed = |founder| founder == damaged || is_partner;
-            record.span.is_none() && record.founder.is_some_and(is_needed)
+            !record.is_listed && record.founder.is_some_and(is_needed)
         })
     }
 
-    /// Whether any range has applied a write.
-    pub(crate) fn has_served(&self) -> bool {
-        !self.servers_of_keys.is_empty()
+    /// Records that a group is a range of a shard.
+    pub(crate) fn list(&mut self, group: GroupId) {
+        self.record(group).is_listed = true;
     }
 
-    /// The keys of a group, if it has any.
-    pub(crate) fn span(&self, group: GroupId) -> Option<&Span> {
-        self.groups.get(&group)?.span.as_ref().filter(|span| !span.is_empty())
-    }
-
-    /// The groups that have keys, with those keys.
-    pub(crate) fn ranges(&self) -> impl Iterator<Item = (GroupId, &Span)> {
-        self.groups.keys().filter_map(|group| Some((*group, self.span(*group)?)))
+    /// Whether a range, or what may be about to become one, needs this host for its quorum because
+    /// it has only two voters. That happens if a shard is created while most hosts are down.
+    pub(crate) fn is_one_of_two(&self, host: NodeId) -> bool {
+        let mut live = self.groups.values().filter(|record| !record.is_deleted);
+        live.any(|GroupRecord { voters, partners, is_listed, .. }| {
+            (*is_listed || voters.len() == 2) && partners.values().any(|partner| *partner == host)
+        })
     }
 
     /// Whether two groups are the same, or one was split from the other.
@@ -302,31 +297,15 @@ impl Checker {
         self.judge(place.group, checked);
     }
 
-    /// Checks that a key only ever passes from a range to one that was split from it.
-    pub(crate) fn applied(&mut self, applied: Applied, journal: &mut Journal) {
-        let Applied { group, index, effect } = applied;
-        let record = self.record(group);
-        match effect {
-            CommandEffect::Owns(span) if index > record.span_index => {
-                if record.span.as_ref() != Some(&span) {
-                    let subject = Subject { host: None, group: Some(group) };
-                    journal.note(subject, format_args!("has {span:?} from #{index} on"));
-                }
-                (record.span, record.span_index) = (Some(span), index);
-            }
-            CommandEffect::Served(key) if index > record.write_index => {
-                record.write_index = index;
-                let former = self.servers_of_keys.insert(key.clone(), group).unwrap_or(group);
-                if !std::iter::successors(Some(group), |child| self.parent(*child))
-                    .any(|ancestor| ancestor == former)
-                {
-                    let seen = format!("it writes {key} at #{index}, after {} did", Name(former));
-                    self.fail(Some(group), "no key is served by two groups", seen);
-                }
-            }
-            // Another member has applied this entry before.
-            CommandEffect::Owns(_) | CommandEffect::Served(_) => {}
+    /// If no member has applied this command's entry before: the group that was created for the
+    /// shard, and from which the command's range descends.
+    pub(crate) fn origin_of_new(&mut self, applied: &Applied) -> Option<GroupId> {
+        let record = self.record(applied.group);
+        if applied.context.index <= record.write_index {
+            return None;
         }
+        (record.write_index, record.is_listed) = (applied.context.index, true);
+        std::iter::successors(Some(applied.group), |child| self.parent(*child)).last()
     }
 
     fn record(&mut self, group: GroupId) -> &mut GroupRecord {

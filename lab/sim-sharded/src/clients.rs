@@ -1,372 +1,207 @@
-//! The clients of the store, and their history, which must be linearizable.
+//! The clients, which use the shards and create and delete them.
 //!
 //! A request that waits for a dead leader takes seconds. Clients that waited for it would leave the
 //! other ranges idle just while faults strike, so requests begin at random times instead.
 
-use std::pin::Pin;
 use std::rc::Rc;
+use std::time::Duration;
 
-use bytes::Bytes;
-use jangada::{GroupId, NodeId, ProposeError};
-use jangada_sharded::range::{Command, Condition, Page, Range, Reply, Span, Write, Written};
-use jangada_sharded::router;
-use jangada_sim::history::{Action, Consistency, Found, Guard, History, Operation, Outcome};
-use jangada_sim::linearizability::{SEARCH_STEPS_MAX, search};
+use futures_util::future::join_all;
+use jangada::{GroupId, Handle, NodeId};
+use jangada_shards::driver::{RangeCommand, RangeReply};
+use jangada_shards::{Client, Error};
 
-use crate::executor::Slot;
-use crate::machine::ObservedRange;
-use crate::world::{Event, Stopped, World};
-
-/// The number of keys. It also limits the number of ranges.
-pub(crate) const KEYS: u64 = 24;
+use crate::application::{Kind, Operation};
+use crate::executor::{OUTSIDE, Slot};
+use crate::journal::Subject;
+use crate::machine::{Command, Observed, ObservedRange};
+use crate::model::{Existence, Outcome, SHARDS};
+use crate::world::{Event, World};
 
 /// The time between two requests of one client.
 const THINK_US: (u64, u64) = (1_000, 250_000);
 
-/// The time that a client needs to reach the host that it was referred to.
-const HOP_US: (u64, u64) = (100, 800);
+/// How long a shard exists, and how long its name then stays unused.
+const LIFE_US: (u64, u64) = (500_000, 15_000_000);
+const VACANCY_US: (u64, u64) = (0, 1_000_000);
 
-/// How many referrals a request follows. Hosts with old directories may name each other.
-const HOPS_MAX: u32 = 4;
+/// The timeouts of calls. With the first, a client gives up in the middle of its work.
+const TIMEOUTS_MS: [u64; 4] = [20, 3_000, 10_000, 10_000];
 
-/// The most rows of a scan.
-const SCAN_ROWS_MAX: usize = 3;
+/// One request in this many comes from a client that has just started.
+const RESTART_ONE_IN: u64 = 200;
 
-/// How many operations before and after the one that fits no order a report shows.
-const REPORTED_OPERATIONS: usize = 8;
+/// What a range says to a request that has skipped the router, if it lacks the key.
+pub(crate) const WRONG_RANGE: &str = "wrong range";
 
-pub(crate) fn key(number: u64) -> String {
-    format!("k{number:02}")
-}
-
-#[derive(Clone, Debug)]
-pub(crate) enum Request {
-    Get(String),
-    /// Reads the first rows from this key on.
-    Scan(String),
-    Write(Write),
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Answer {
-    Value(Option<String>),
-    Page(Page),
-    Written(Written),
-    /// The request was not carried out, and this host should be asked.
-    Elsewhere(NodeId),
-    /// The group that was asked does not have the key.
-    WrongRange,
-    NotApplied(String),
-    InDoubt(String),
-}
-
-type Answering = Pin<Box<dyn Future<Output = Answer>>>;
-
-/// What the clients have done.
-pub(crate) struct Clients {
-    history: History,
-    /// Counts invocations and returns, which orders those within one microsecond.
-    clock: u64,
-    /// When each of those happened.
-    times_us: Vec<u64>,
-    /// Counts the values that were written, so that no two are equal.
-    values: u64,
-    /// The last value that a response has shown for each key, which a swap expects.
-    last_seen: Vec<Option<String>>,
-    /// The requests that received a result.
-    pub(crate) answered: u64,
-}
-
-impl Clients {
-    pub(crate) fn new() -> Clients {
-        Clients {
-            history: History::new(0),
-            clock: 0,
-            times_us: vec![0],
-            values: 0,
-            last_seen: vec![None; KEYS as usize],
-            answered: 0,
-        }
-    }
-
-    fn tick(&mut self, now_us: u64) -> u64 {
-        self.times_us.push(now_us);
-        self.clock += 1;
-        self.clock
-    }
-
-    /// Records that a key had this value at some time between `invoked` and `returned`.
-    fn record_read(&mut self, (invoked, returned): (u64, u64), key: &str, value: Option<&String>) {
-        let action = Action::get(key.to_owned(), Consistency::Linearizable);
-        let found = vec![value.map(|value| found(value))];
-        let outcome = Outcome::Read { revision: returned as i64, found };
-        self.history.operations.push(Operation { client: 0, invoked, returned, action, outcome });
-        self.remember(key, value.cloned());
-    }
-
-    fn remember(&mut self, key: &str, value: Option<String>) {
-        let number: usize = key[1..].parse().expect("a key ends in its number");
-        self.last_seen[number] = value;
-    }
-
-    /// Records the result of the write that has this position in the history. The previous value
-    /// says more than success alone, so a write counts as a swap of that value, and a swap that
-    /// has failed counts as a read of it.
-    fn record_write(&mut self, position: usize, returned: u64, write: &Write, answer: &Answer) {
-        let operation = &mut self.history.operations[position];
-        match answer {
-            Answer::InDoubt(_) => {}
-            Answer::Written(Written { succeeded: true, previous }) => {
-                let deleted = i64::from(write.value.is_none() && previous.is_some());
-                operation.returned = returned;
-                operation.outcome =
-                    Outcome::Written { revision: returned as i64, succeeded: true, deleted };
-                if let Action::Write { guards, .. } = &mut operation.action {
-                    guards.push(guard(&write.key, previous.as_ref()));
-                }
-                self.remember(&write.key, write.value.clone());
-            }
-            _ => {
-                (operation.returned, operation.outcome) = (returned, Outcome::Refused);
-                let invoked = operation.invoked;
-                if let Answer::Written(Written { previous, .. }) = answer {
-                    self.record_read((invoked, returned), &write.key, previous.as_ref());
-                }
-            }
-        }
-    }
-
-    /// Records a page as a read of each key that it covers, present or not.
-    fn record_page(&mut self, interval: (u64, u64), start: &str, page: &Page) {
-        let covered = Span { start: start.to_owned(), end: page.next.clone() };
-        for key in (0..KEYS).map(key).filter(|key| covered.contains(key)) {
-            let row = page.rows.iter().find(|(found, _)| *found == key);
-            self.record_read(interval, &key, row.map(|(_, value)| value));
-        }
-    }
-
-    fn describe(&self, position: usize) -> String {
-        let Operation { invoked, returned, action, outcome, .. } =
-            &self.history.operations[position];
-        let seconds = |tick: u64| self.times_us.get(tick as usize).map(|us| *us as f64 / 1e6);
-        let text = format!("{action:?}: {outcome:?}").replace('.', "");
-        format!("\n  from {:?} to {:?} s: {text}", seconds(*invoked), seconds(*returned))
-    }
-}
+pub(crate) type Answer = Result<Outcome, Error>;
 
 impl World {
+    /// A client that knows some of the hosts. One in three reaches no others.
+    pub(crate) fn new_client(&mut self) -> Client<Observed> {
+        let seeds = [(); 2].map(|()| self.load.between(1, self.setup.founders()));
+        let reaches_all = self.load.below(3) > 0;
+        Client::on(
+            self.runtime_beside(NodeId(seeds[0]), reaches_all),
+            seeds.map(|id| id.to_string()),
+        )
+    }
+
+    pub(crate) fn any_client(&mut self) -> Client<Observed> {
+        let place = self.load.below(self.clients.len() as u64) as usize;
+        if self.load.below(RESTART_ONE_IN) == 0 {
+            self.clients[place] = self.new_client();
+        }
+        self.clients[place].with_timeout(Duration::from_millis(*self.load.pick(&TIMEOUTS_MS)))
+    }
+
+    pub(crate) fn random_operation(&mut self) -> Operation {
+        let number = self.model.operations().len() as u64 + 1;
+        (self.setup.application.generate)(&mut self.load, number)
+    }
+
     pub(crate) fn begin_random_request(&mut self) {
         if self.is_calm {
             return;
         }
         let think_us = self.load.between(THINK_US.0, THINK_US.1) / self.setup.clients;
         self.queue.push(self.now_us() + think_us.max(1), Event::Request);
-        let number = self.load.below(KEYS);
-        let request = match self.load.below(10) {
-            0..=2 => Request::Get(key(number)),
-            3 => Request::Scan(key(number)),
-            4 => Request::Write(Write { value: None, ..self.put(number) }),
-            5 | 6 => {
-                let expected = self.clients.last_seen[number as usize].clone();
-                Request::Write(Write { condition: Condition::Holds(expected), ..self.put(number) })
-            }
-            _ => Request::Write(self.put(number)),
-        };
-        let host = NodeId(self.load.between(1, self.setup.hosts));
-        // Some clients skip the router, and ask a group that has or once had the key. That is what
-        // a router does whose directory is out of date, but it happens far more often.
-        match self.load.below(4) {
-            0 => self.ask_any_group(host, request),
-            _ => self.route(host, request, 0),
+        let (shard, operation) = (*self.load.pick(&[0, 0, 0, 0, 1, 2]), self.random_operation());
+        // Some requests go straight to any replica of a group that has or once had the key. That is
+        // what a client with an old route does, but it happens far more often.
+        if self.load.below(4) == 0 {
+            return self.ask_any_group(shard, operation);
         }
+        let client = self.any_client();
+        self.call(client, shard, operation);
     }
 
-    /// A write of a value that no other write has.
-    pub(crate) fn put(&mut self, number: u64) -> Write {
-        self.clients.values += 1;
-        let value = format!("{:.<1$}", self.clients.values, self.setup.value_bytes);
-        Write { key: key(number), value: Some(value), condition: Condition::Always }
-    }
-
-    /// Gives a request to a host's router. It is lost if the host is down.
-    pub(crate) fn route(&mut self, host: NodeId, request: Request, hops: u32) {
-        let Some(process) = &self.servers[host].process else { return };
-        let (router, sent) = (process.agent.router().clone(), request.clone());
-        let answering = async move {
-            let answer = match sent {
-                Request::Get(key) => router.get(&key).await.map(Answer::Value),
-                Request::Scan(start) => {
-                    router.scan(&Span { start, end: None }, SCAN_ROWS_MAX).await.map(Answer::Page)
-                }
-                Request::Write(write) => router.write(write).await.map(Answer::Written),
-            };
-            answer.unwrap_or_else(|error| match error {
-                router::Error::Elsewhere(host) => Answer::Elsewhere(NodeId(host)),
-                router::Error::InDoubt(reason) => Answer::InDoubt(reason),
-                other => Answer::NotApplied(other.to_string()),
-            })
-        };
-        self.call(host, request, hops, Box::pin(answering));
+    pub(crate) fn call(
+        &mut self,
+        client: Client<Observed>,
+        shard: usize,
+        operation: Operation,
+    ) -> Slot<Answer> {
+        self.record(OUTSIDE, shard, operation, async move |operation| match operation.kind {
+            Kind::Propose => {
+                client.propose(SHARDS[shard], Command::Client(operation)).await.map(Outcome::Reply)
+            }
+            Kind::Query | Kind::Scan => {
+                let (answer, end) = client.scan(SHARDS[shard], operation).await?;
+                Ok(Outcome::Answer(answer, end))
+            }
+        })
     }
 
     /// Gives a request to a group's member on a host, whatever keys the group has.
-    pub(crate) fn ask(&mut self, host: NodeId, group: GroupId, request: Request) -> Slot<Answer> {
-        let (handle, sent) = (self.servers[host].running().groups.get(group), request.clone());
-        let answering = async move {
-            match handle {
-                Ok(handle) => ask_member(handle, sent).await,
-                Err(error) => Answer::NotApplied(error.to_string()),
-            }
-        };
-        self.call(host, request, HOPS_MAX, Box::pin(answering))
-    }
-
-    fn ask_any_group(&mut self, host: NodeId, request: Request) {
-        let Some(process) = &self.servers[host].process else { return };
-        let (Request::Get(key) | Request::Scan(key) | Request::Write(Write { key, .. })) = &request;
-        let owner = self.checker.ranges().filter(|(_, span)| span.contains(key)).last();
-        let Some((owner, _)) = owner else { return };
-        let mut groups = process.groups.list();
-        groups.retain(|group| self.checker.are_related(group.id, owner));
-        if !groups.is_empty() {
-            let group = self.load.pick(&groups).id;
-            self.ask(host, group, request);
-        }
-    }
-
-    /// Records a request, and its answer once it arrives. Until then, a write is in doubt.
-    fn call(
+    pub(crate) fn ask(
         &mut self,
         host: NodeId,
-        request: Request,
-        hops: u32,
-        answer: Answering,
+        (shard, group): (usize, GroupId),
+        operation: Operation,
     ) -> Slot<Answer> {
-        let invoked = self.clients.tick(self.queue.now_us());
-        let position = self.clients.history.operations.len();
-        if let Request::Write(write) = &request {
-            self.clients.history.invoked(0, invoked, action_of(write));
+        let handle = self.servers[host].running().groups.get(group);
+        self.record(host, shard, operation, async move |operation| {
+            let handle = handle.map_err(|error| Error::Unavailable(error.to_string()))?;
+            ask_member(handle, operation).await
+        })
+    }
+
+    fn ask_any_group(&mut self, shard: usize, operation: Operation) {
+        let host = NodeId(self.load.between(1, self.setup.hosts));
+        let Some(process) = &self.servers[host].process else { return };
+        let directory = process.router.directory();
+        let ranges = directory.shards.get(SHARDS[shard]).map(|shard| &shard.ranges);
+        let Some((_, owner)) = ranges.and_then(|all| all.range(..=&operation.key).next_back())
+        else {
+            return;
+        };
+        let mut groups = process.groups.list();
+        groups.retain(|group| self.checker.are_related(group.id, *owner));
+        if !groups.is_empty() {
+            let group = self.load.pick(&groups).id;
+            self.ask(host, (shard, group), operation);
         }
+    }
+
+    /// Runs a request on a host, and has the model check its result.
+    fn record(
+        &mut self,
+        host: NodeId,
+        shard: usize,
+        mut operation: Operation,
+        send: impl AsyncFnOnce(Operation) -> Answer + 'static,
+    ) -> Slot<Answer> {
+        self.model.begin(shard, &mut operation);
+        let (Operation { id, kind, .. }, name) = (operation.clone(), SHARDS[shard]);
+        let what = format_args!("request {id} begins: {kind:?} {:?} of {name}", operation.key);
+        self.journal.detail(Subject::default(), what);
         let slot = Slot::default();
         let filled = Rc::clone(&slot);
-        self.spawn(host, answer, move |world, answer| {
-            let text = format_args!("answers {request:?} with {answer:?}");
-            world.journal.detail(host, text);
-            world.record_answer(&request, (invoked, position), &answer);
-            if let Answer::Elsewhere(host) = answer
-                && hops < HOPS_MAX
-            {
-                world.schedule(HOP_US, Event::Redirected { host, request, hops: hops + 1 });
+        self.spawn(host, async move { send(operation).await }, move |world, answer| {
+            world.journal.detail(Subject::default(), format_args!("request {id} ends: {answer:?}"));
+            if let Err(violation) = world.model.end(id, &answer) {
+                world.checker.fail(None, violation.invariant, violation.seen);
             }
+            world.answered += u64::from(answer.is_ok());
+            world
+                .journal
+                .add("writes in doubt", answer.as_ref().is_err_and(Error::is_in_doubt).into());
             *filled.borrow_mut() = Some(answer);
         });
         slot
     }
 
-    fn record_answer(
-        &mut self,
-        request: &Request,
-        (invoked, position): (u64, usize),
-        answer: &Answer,
-    ) {
-        let clients = &mut self.clients;
-        let returned = clients.tick(self.queue.now_us());
-        match (request, answer) {
-            (Request::Write(write), _) => clients.record_write(position, returned, write, answer),
-            (Request::Get(key), Answer::Value(value)) => {
-                clients.record_read((invoked, returned), key, value.as_ref());
-            }
-            (Request::Scan(start), Answer::Page(page)) => {
-                clients.record_page((invoked, returned), start, page);
-            }
-            _ => {}
+    /// Creates or deletes a shard, again and again until that has succeeded. Two clients may race
+    /// to create it.
+    pub(crate) fn change_shard(&mut self, shard: usize, goal: Existence) {
+        let (name, is_begun) = (SHARDS[shard], self.model.existence(shard) == Existence::Unknown);
+        if self.is_calm && !is_begun {
+            return;
         }
-        match answer {
-            Answer::Value(_) | Answer::Page(_) | Answer::Written(_) => clients.answered += 1,
-            Answer::InDoubt(_) => self.journal.count("writes in doubt"),
-            Answer::Elsewhere(_) | Answer::WrongRange | Answer::NotApplied(_) => {}
-        }
-    }
-
-    /// Searches for an order of each key's operations that explains all responses. `contents` has
-    /// the values of the keys at the end.
-    pub(crate) fn check_history(&mut self, contents: &[(String, String)]) -> Result<(), Stopped> {
-        let history = &mut self.clients.history;
-        let rows = contents.iter().map(|(key, value)| (Bytes::from(key.clone()), found(value)));
-        history.contents.keys = rows.collect();
-        for (positions, verdict) in search::check(history, SEARCH_STEPS_MAX) {
-            let stuck_at = match verdict {
-                search::Verdict::Linearizable => continue,
-                search::Verdict::Undecided => {
-                    self.journal.count("histories too hard to decide");
-                    continue;
-                }
-                search::Verdict::NotLinearizable { stuck_at } => stuck_at,
-            };
-            let middle = positions
-                .iter()
-                .position(|position| *position == stuck_at)
-                .unwrap_or(positions.len());
-            let reported = positions.iter().skip(middle.saturating_sub(REPORTED_OPERATIONS));
-            let mut seen = "no order of a key's operations gets past the one marked:".to_owned();
-            for position in reported.take(2 * REPORTED_OPERATIONS) {
-                seen += &self.clients.describe(*position);
-                seen += if *position == stuck_at { "  <--" } else { "" };
+        self.model.set(shard, Existence::Unknown);
+        let creates = goal == Existence::Present;
+        let count = if creates { self.load.between(1, 2) } else { 1 };
+        let calls = (0..count).map(|_| self.any_client()).map(|client| async move {
+            if creates { client.create(name).await } else { client.delete(name).await }
+        });
+        let calls = join_all(calls);
+        self.spawn(OUTSIDE, calls, move |world, results| {
+            let what = if creates { "shards created" } else { "shards deleted" };
+            world.journal.note(Subject::default(), format_args!("{what}: {name}, {results:?}"));
+            let winners = results.iter().filter(|result| **result == Ok(true)).count();
+            if winners > 1 || winners == 0 && !is_begun && results.iter().all(Result::is_ok) {
+                let seen = format!("the calls for {name} return {results:?}");
+                world.checker.fail(None, "one call creates a shard, and one deletes it", seen);
             }
-            return Err(self.checker.fail(None, "each key's history is linearizable", seen));
-        }
-        Ok(())
+            if !results.iter().any(Result::is_ok) {
+                return world.schedule(THINK_US, Event::ChangeShard(shard, goal));
+            }
+            world.journal.count(what);
+            world.model.set(shard, goal);
+            match creates {
+                true if shard == 0 => {}
+                true => world.schedule(LIFE_US, Event::ChangeShard(shard, Existence::Absent)),
+                false => world.schedule(VACANCY_US, Event::ChangeShard(shard, Existence::Present)),
+            }
+        });
     }
 }
 
-async fn ask_member(handle: jangada::Handle<ObservedRange>, request: Request) -> Answer {
-    let (wanted, key) = match request {
-        Request::Write(write) => {
-            return match handle.propose(Command::Write(write)).await {
-                Ok(Reply::Written(written)) => Answer::Written(written),
-                Ok(_) => Answer::WrongRange,
-                Err(error @ (ProposeError::InDoubt | ProposeError::Stopped)) => {
-                    Answer::InDoubt(error.to_string())
-                }
-                Err(error) => Answer::NotApplied(error.to_string()),
-            };
+async fn ask_member(handle: Handle<ObservedRange>, operation: Operation) -> Answer {
+    let outcome = if operation.kind == Kind::Propose {
+        match handle.propose(RangeCommand::Apply(Command::Client(operation))).await {
+            Ok(RangeReply::Applied(reply)) => Some(Outcome::Reply(reply)),
+            Ok(RangeReply::Header(_)) => None,
+            Err(error) if error.is_in_doubt() => return Err(Error::InDoubt(error.to_string())),
+            Err(error) => return Err(Error::Unavailable(error.to_string())),
         }
-        Request::Scan(start) => (Span { start, end: None }, None),
-        Request::Get(key) => (Span { start: key.clone(), end: None }, Some(key)),
+    } else {
+        let read = handle.read(move |range| {
+            let answer = jangada_shards::Shard::query(range.serving(&operation.key)?, operation);
+            Some(Outcome::Answer(answer, range.header()?.span.end.clone()))
+        });
+        read.await.map_err(|error| Error::Unavailable(error.to_string()))?
     };
-    let scan =
-        move |range: &ObservedRange| range.scan(&wanted, SCAN_ROWS_MAX).expect("a map cannot fail");
-    match (handle.read(scan).await, key) {
-        (Ok(Some(page)), None) => Answer::Page(page),
-        (Ok(Some(page)), Some(key)) => {
-            Answer::Value(page.rows.into_iter().find(|(found, _)| *found == key).map(|row| row.1))
-        }
-        (Ok(None), _) => Answer::WrongRange,
-        (Err(error), _) => Answer::NotApplied(error.to_string()),
-    }
-}
-
-fn action_of(Write { key, value, condition }: &Write) -> Action {
-    let guards = match condition {
-        Condition::Always => Vec::new(),
-        Condition::Holds(expected) => vec![guard(key, expected.as_ref())],
-    };
-    let key = Bytes::from(key.clone());
-    match value {
-        Some(value) => Action::Write { guards, puts: vec![(key, bytes(value))], deletes: vec![] },
-        None => Action::Write { guards, puts: vec![], deletes: vec![key] },
-    }
-}
-
-fn guard(key: &str, expected: Option<&String>) -> Guard {
-    Guard { key: bytes(key), expected: expected.map(|value| bytes(value)) }
-}
-
-/// The search looks only at values, and this store has no revisions.
-fn found(value: &str) -> Found {
-    Found { value: bytes(value), create_revision: 0, mod_revision: 0, version: 0 }
-}
-
-fn bytes(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
+    outcome.ok_or_else(|| Error::Unavailable(WRONG_RANGE.to_owned()))
 }

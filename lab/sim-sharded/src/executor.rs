@@ -11,25 +11,38 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::task::{Context, Poll, Wake, Waker};
 
 use jangada::NodeId;
+use tokio::sync::oneshot;
 
-use crate::world::World;
+use crate::calls::Parcel;
+use crate::world::{Event, World};
 
-/// What a waker asks for.
-#[derive(Clone, Copy)]
+/// Stands for the host of a client's task, which no crash ends.
+pub(crate) const OUTSIDE: NodeId = NodeId(0);
+
+/// What a waker or a task asks of the world.
 pub(crate) enum Wakeup {
+    Wake(Sleeper),
+    /// Rings at this time, in microseconds.
+    Timer(u64, oneshot::Sender<()>),
+    Send(Box<Parcel>),
+}
+
+/// What a waker wakes.
+#[derive(Clone, Copy)]
+pub(crate) enum Sleeper {
     Task(u64),
     Thread { host: NodeId, thread: usize },
 }
 
 struct Signal {
-    wakeup: Wakeup,
+    sleeper: Sleeper,
     wakeups: Sender<Wakeup>,
 }
 
 impl Wake for Signal {
     fn wake(self: Arc<Self>) {
         // It fails only while the world is being dropped.
-        let _ = self.wakeups.send(self.wakeup);
+        let _ = self.wakeups.send(Wakeup::Wake(self.sleeper));
     }
 }
 
@@ -49,7 +62,7 @@ pub(crate) type Slot<T> = Rc<RefCell<Option<T>>>;
 pub(crate) struct Executor {
     tasks: BTreeMap<u64, Task>,
     spawned: u64,
-    sender: Sender<Wakeup>,
+    pub(crate) sender: Sender<Wakeup>,
     wakeups: Receiver<Wakeup>,
 }
 
@@ -59,8 +72,8 @@ impl Executor {
         Executor { tasks: BTreeMap::new(), spawned: 0, sender, wakeups }
     }
 
-    pub(crate) fn waker(&self, wakeup: Wakeup) -> Waker {
-        Arc::new(Signal { wakeup, wakeups: self.sender.clone() }).into()
+    pub(crate) fn waker(&self, sleeper: Sleeper) -> Waker {
+        Arc::new(Signal { sleeper, wakeups: self.sender.clone() }).into()
     }
 
     /// The host of the oldest task that has not finished.
@@ -74,7 +87,7 @@ impl Executor {
 
     fn insert(&mut self, host: NodeId, future: Pin<Box<dyn Future<Output = Continuation>>>) {
         self.spawned += 1;
-        let waker = self.waker(Wakeup::Task(self.spawned));
+        let waker = self.waker(Sleeper::Task(self.spawned));
         waker.wake_by_ref();
         self.tasks.insert(self.spawned, Task { host, waker, future });
     }
@@ -121,8 +134,12 @@ impl World {
     pub(crate) fn run_wakeups(&mut self) {
         while let Ok(wakeup) = self.executor.wakeups.try_recv() {
             match wakeup {
-                Wakeup::Thread { host, thread } => self.schedule_step(host, thread),
-                Wakeup::Task(id) => {
+                Wakeup::Timer(at_us, alarm) => {
+                    self.queue.push(at_us.max(self.now_us()), Event::Timer(alarm))
+                }
+                Wakeup::Send(parcel) => self.post(parcel),
+                Wakeup::Wake(Sleeper::Thread { host, thread }) => self.schedule_step(host, thread),
+                Wakeup::Wake(Sleeper::Task(id)) => {
                     if let Some(then) = self.executor.poll(id) {
                         then(self);
                     }

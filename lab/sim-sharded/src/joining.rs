@@ -50,9 +50,12 @@ impl World {
         self.schedule(ADD_US, Event::AddHost);
         let asked = NodeId(self.load.between(1, self.setup.founders()));
         let Some(process) = &self.servers[asked].process else { return };
-        let first = self.first_configuration(asked);
-        let tag = ConfigurationTag::of(&first);
-        let Configuration { voters, mut learners, mut addresses, .. } = first;
+        let current = process.root.raw().membership().configuration().clone();
+        if current.is_member(new) {
+            return;
+        }
+        let tag = ConfigurationTag::of(&current);
+        let Configuration { voters, mut learners, mut addresses, .. } = current;
         learners.push(new);
         addresses.insert(new, vec![address_of(new)]);
         let change = MemberChange { voters, learners, addresses, catch_up: CatchUp::First };

@@ -17,14 +17,14 @@ const LINES_MAX: usize = 500_000;
 /// The most characters of a line. Commands and chunks would make some far longer.
 const LINE_CHARS_MAX: usize = 300;
 
-/// A group as reports name it: by the first six digits of its ID.
+/// A group as reports name it: by the last six digits of its ID.
 pub(crate) struct Name(pub(crate) GroupId);
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             GroupId::ROOT => f.write_str("group root"),
-            GroupId(id) => write!(f, "group {:06x}", id >> 40),
+            GroupId(id) => write!(f, "group {:06x}", id & 0xff_ffff),
         }
     }
 }

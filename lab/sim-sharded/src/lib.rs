@@ -1,8 +1,7 @@
-//! The simulator's world `sharded`: hosts with many Raft groups, which split and move under faults.
+//! Tests a sharded service in a simulated cluster: see [`ShardSimulation`].
 //!
-//! Each host runs the shipped [`Host`](jangada::host::Host) and the shipped log, on the simulated
-//! disks, network and clocks of [`jangada_sim`]. Its groups are the ranges of the store in
-//! `examples/sharded`, whose router, agent and balancer run here too.
+//! Each host runs the shipped [`Host`](jangada::host::Host) and log, and the directory, router and
+//! agent of [`jangada_shards`], on the simulated disks, network and clocks of [`jangada_sim`].
 //!
 //! | part | responsible for |
 //! |---|---|
@@ -10,8 +9,10 @@
 //! | `world` | the queue of events, which alone changes the world |
 //! | `process`, `threads`, `background`, `network` | what a runtime does for a host |
 //! | `joining` | a host that joins during the run |
-//! | `machine` | the state machine of a range, which reports what it applies |
-//! | `executor`, `clients`, `operator` | requests and operations, as futures of the real handles |
+//! | `simulation`, `application`, `machine` | the user's service, and how the hosts run it |
+//! | `store` | the service of the world `sharded` |
+//! | `executor`, `calls`, `clients`, `operator` | requests, as futures of real clients and handles |
+//! | `model` | an unsplit state, with which all replies are compared |
 //! | `chaos`, `upgrades` | faults; other programs on the hosts |
 //! | `checker`, `rest` | what must hold at every step, and once the faults have stopped |
 //! | `journal`, `report` | the timeline, the counts and the result of a run |
@@ -19,7 +20,9 @@
 
 pub mod histories;
 
+mod application;
 mod background;
+mod calls;
 mod chaos;
 mod checker;
 mod clients;
@@ -27,54 +30,24 @@ mod executor;
 mod joining;
 mod journal;
 mod machine;
+mod model;
 mod network;
 mod operator;
 mod process;
 mod report;
 mod rest;
 mod setup;
+mod simulation;
+mod store;
 mod threads;
 mod upgrades;
 mod world;
 
-use jangada_sim::{Failure, FaultRates, Held, Plan, Scenario};
-
-use crate::setup::Setup;
-use crate::world::World;
+pub use application::Request;
+pub use jangada_sim::{Choices, Plan, TestFailure};
+pub use simulation::ShardSimulation;
+pub use store::ShardedScenario;
 
 /// The table of a run's [`Counts`](jangada_sim::run::scenario::Counts) that says how often groups
 /// were split, members removed, and so on.
 pub const HAPPENED: &str = "happened";
-
-/// How many times longer than planned a run has faults. The balancer needs several seconds to split
-/// the first range and to spread its parts.
-const DURATION_TIMES: u64 = 3;
-
-/// The scenario `sharded`.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ShardedScenario;
-
-impl Scenario for ShardedScenario {
-    fn name(&self) -> &'static str {
-        "sharded"
-    }
-
-    fn about(&self) -> &'static str {
-        "many groups that split and move between five to seven hosts; runs three times as long"
-    }
-
-    fn rates(&self, plan: &Plan) -> FaultRates {
-        setup::rates(plan)
-    }
-
-    fn members(&self, plan: &Plan) -> u64 {
-        Setup::of(plan).hosts
-    }
-
-    fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
-        World::run(Setup::of(plan), |world| {
-            world.start_load();
-            world.run_for(DURATION_TIMES * plan.duration_us)
-        })
-    }
-}

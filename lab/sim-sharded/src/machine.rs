@@ -1,96 +1,124 @@
-//! The state machine of a range: the example's, which also tells the checker what it applies.
+//! The shard that the hosts run: the application's state, which tells the checker what it applies.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use jangada::driver::Place;
 use jangada::host::Machines;
 use jangada::raw::Versions;
 use jangada::replica::Replica;
-use jangada::{
-    Context, GroupId, Index, IntoReplica, Placement, Snapshot, StateMachine, StorageError, View,
-};
-use jangada_sharded::memory::MemoryRange;
-use jangada_sharded::range::{Command, Header, Range, Reply, Span, Visitor};
+use jangada::{Context, GroupId, IntoReplica, Placement, Snapshot, StateMachine, View};
+use jangada_shards::driver::Range;
+use jangada_shards::{Key, Shard, Span, Splittable};
+use serde::{Deserialize, Serialize};
 
-/// A command that a member has applied.
+use crate::application::{Application, Operation, Shown, State};
+
+/// A client's command that a member has applied.
 pub(crate) struct Applied {
     pub(crate) group: GroupId,
-    pub(crate) index: Index,
-    pub(crate) effect: CommandEffect,
+    pub(crate) context: Context,
+    pub(crate) command: Operation,
+    pub(crate) reply: Shown,
 }
 
-pub(crate) enum CommandEffect {
-    /// The range has accepted a write of this key as its own.
-    Served(String),
-    /// The range has these keys from now on.
-    Owns(Span),
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Command {
+    Client(Operation),
+    Keep(Span),
 }
 
-/// A range in memory.
-pub(crate) struct ObservedRange {
-    range: MemoryRange,
+pub(crate) struct Observed {
+    state: Box<dyn State>,
     group: GroupId,
     observer: Sender<Applied>,
 }
 
-impl StateMachine for ObservedRange {
+pub(crate) type ObservedRange = Range<Observed>;
+
+impl StateMachine for Observed {
     type Command = Command;
-    type Reply = Reply;
+    /// The command's ID, and the digest of the application's reply.
+    type Reply = (usize, u64);
 
     /// The checksum enters the running hash, so the checker compares whole states this often. It
     /// ends a batch, so a smaller value would keep long batches from being tested.
     const CHECKSUM_INTERVAL: u64 = 16;
 
-    fn apply(&mut self, command: Command, context: &Context) -> Reply {
-        let key = match &command {
-            Command::Write(write) => Some(write.key.clone()),
-            _ => None,
+    fn apply(&mut self, command: Command, context: &Context) -> (usize, u64) {
+        let command = match command {
+            Command::Client(command) => command,
+            Command::Keep(span) => {
+                self.state.keep(span, context);
+                return (0, 0);
+            }
         };
-        let reply = self.range.apply(command, context);
-        let effect = match key {
-            Some(_) if reply == Reply::WrongRange => None,
-            Some(key) => Some(CommandEffect::Served(key)),
-            None => self.range.header.span.clone().map(CommandEffect::Owns),
-        };
-        if let Some(effect) = effect {
-            let applied = Applied { group: self.group, index: context.index, effect };
-            self.observer.send(applied).expect("the world outlives its state machines");
-        }
-        reply
+        let reply = self.state.apply(&command, context);
+        let result = (command.id, reply.digest);
+        let applied = Applied { group: self.group, context: *context, command, reply };
+        self.observer.send(applied).expect("the world outlives its state machines");
+        result
     }
 
     fn is_essential(command: &Command) -> bool {
-        command.frees_space()
+        matches!(command, Command::Client(command) if command.is_essential)
     }
 
     fn checksum(&self, _command_version: u16) -> Option<u64> {
-        Some(jangada::digest(&self.range))
+        self.state.checksum()
     }
 }
 
-impl Snapshot for ObservedRange {
+impl Snapshot for Observed {
     fn view(&self) -> View {
-        self.range.view()
+        self.state.view()
     }
 
     fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
-        self.range.load(input)
+        self.state.load(input)
     }
 }
 
-impl Range for ObservedRange {
-    fn header(&self) -> &Header {
-        self.range.header()
+/// An application that is never split has only the empty key, and so has no key to be split at.
+impl Shard for Observed {
+    type Layout = jangada_shards::Ranges;
+    type Query = Operation;
+    type Answer = Shown;
+
+    fn query(&self, query: Operation) -> Shown {
+        self.state.query(&query)
+    }
+}
+
+impl Splittable for Observed {
+    fn command_key(command: &Command) -> Option<Key> {
+        match command {
+            Command::Client(command) => Some(command.key.clone()),
+            Command::Keep(_) => None,
+        }
     }
 
-    fn visit(&self, start: &str, visitor: &mut Visitor<'_>) -> Result<(), StorageError> {
-        self.range.visit(start, visitor)
+    fn query_key(query: &Operation) -> Key {
+        query.key.clone()
+    }
+
+    fn keep(span: Span) -> Command {
+        Command::Keep(span)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.state.bytes()
+    }
+
+    fn middle_key(&self) -> Option<Key> {
+        self.state.middle_key()
     }
 }
 
 /// Creates the ranges of one process.
 pub(crate) struct Ranges {
+    pub(crate) application: Arc<Application>,
     pub(crate) placement: Placement,
     pub(crate) command_version: u16,
     pub(crate) observer: Sender<Applied>,
@@ -104,9 +132,8 @@ impl Machines for Ranges {
     }
 
     fn open(&self, Place { group, .. }: Place) -> Result<Self::Machine, String> {
-        let observer = self.observer.clone();
-        let range = ObservedRange { range: MemoryRange::default(), group, observer };
-        let replica = range.into_replica().map_err(|error| error.to_string())?;
-        Ok(replica.with_placement(self.placement))
+        let state = (self.application.empty)();
+        let shard = Observed { state, group, observer: self.observer.clone() };
+        Range::in_memory(shard, self.placement).into_replica().map_err(|error| error.to_string())
     }
 }

@@ -1,15 +1,17 @@
 //! An operator who never leaves the groups alone.
 //!
 //! The balancer comes to rest after a while, and never begins two actions on one range. So this
-//! operator moves members away and back, splits ranges during their moves, and creates and deletes
-//! groups without keys. Any operation may fail; the checks say what must hold all the same.
+//! operator moves members away and back, splits ranges during their moves, drains a host, and gives
+//! up creations. Any operation may fail; the checks say what must hold all the same.
 
 use std::fmt::Debug;
+use std::time::Duration;
 
 use jangada::{GroupError, GroupId, GroupState, GroupStatus, NodeId, ResponseFuture};
-use jangada_sharded::range::Command;
+use jangada_shards::driver::RangeCommand;
+use jangada_shards::{Key, Span};
 
-use crate::clients::{KEYS, key};
+use crate::executor::OUTSIDE;
 use crate::journal::Subject;
 use crate::world::{Event, World};
 
@@ -19,6 +21,10 @@ const PAUSE_US: (u64, u64) = (100_000, 1_200_000);
 /// How long after the beginning of a move its range is split: from before the first change of the
 /// configuration to after the last.
 const SPLIT_AFTER_US: (u64, u64) = (0, 40_000);
+
+/// The name of a shard whose creations are given up, after up to this many milliseconds.
+pub(crate) const ABANDONED: &str = "abandoned";
+const ABANDON_MS_MAX: u64 = 40;
 
 /// The number of hosts of each group.
 pub(crate) const REPLICAS: usize = 3;
@@ -32,15 +38,21 @@ impl World {
         self.queue.push(self.now_us() + pause_us, Event::Operate);
         let host = NodeId(self.load.between(1, self.setup.hosts));
         let Some(process) = &self.servers[host].process else { return };
-        let mut ranges = process.groups.list();
+        let (mut ranges, directory) = (process.groups.list(), process.router.directory());
         ranges.retain(|range| {
             range.state == GroupState::Running
                 && range.hosts.len() == REPLICAS
-                && self.checker.span(range.id).is_some()
+                && directory.ranges.contains_key(&range.id)
         });
         let kind = self.load.below(10);
-        if kind == 0 || ranges.is_empty() {
-            return self.create_scratch_group(host);
+        if kind == 0 {
+            return match self.load.below(8) {
+                0 if self.drained.is_none() => self.drain(host),
+                _ => self.abandon_creation(),
+            };
+        }
+        if ranges.is_empty() {
+            return;
         }
         let range = self.load.pick(&ranges).clone();
         match kind {
@@ -58,21 +70,22 @@ impl World {
         }
     }
 
-    /// Splits a range within its keys, or at one of its ends. One side is then empty, and its agent
+    /// Splits a range within its keys, or at its end. The new side is then empty, and its agent
     /// deletes it, possibly before a slow host has applied the split. That keeps splits coming
     /// without adding ranges.
     pub(crate) fn split_anywhere(&mut self, host: NodeId, group: GroupId) {
-        let (Some(process), Some(span)) = (&self.servers[host].process, self.checker.span(group))
-        else {
-            return;
-        };
-        let keys: Vec<String> = (0..KEYS).map(key).filter(|key| span.contains(key)).collect();
+        let Some(process) = &self.servers[host].process else { return };
+        let directory = process.router.directory();
+        let Some(entry) = directory.ranges.get(&group) else { return };
+        let span = &entry.range.header.span;
+        let keys = self.model.operations().map(|(_, operation)| &operation.key);
+        let keys: Vec<&Key> = keys.filter(|key| **key > span.start && span.contains(key)).collect();
         let at = match (self.load.below(3), &span.end) {
-            (0, _) if !keys.is_empty() => self.load.pick(&keys).clone(),
-            (1, Some(end)) => end.clone(),
-            _ => span.start.clone(),
+            (1.., Some(end)) => end.clone(),
+            _ if keys.is_empty() => return,
+            _ => (*self.load.pick(&keys)).clone(),
         };
-        let (left, right) = Command::split_at(&at);
+        let [left, right] = Span::sides_of(&at).map(RangeCommand::Narrow);
         let split = process.groups.split(group, left, right);
         self.follow((host, group).into(), format!("split at {at:?}"), split, |_, _| {});
     }
@@ -113,18 +126,30 @@ impl World {
         });
     }
 
-    /// Creates a group on any hosts and deletes it. If that fails, an agent deletes the group.
-    fn create_scratch_group(&mut self, host: NodeId) {
-        let mut hosts = self.servers.ids();
-        while hosts.len() > REPLICAS {
-            hosts.remove(self.load.below(hosts.len() as u64) as usize);
-        }
-        let created = self.servers[host].running().groups.create(&hosts);
-        self.follow(host.into(), format!("create on {hosts:?}"), created, move |world, group| {
-            world.journal.count("groups created by the operator");
-            let Some(process) = &world.servers[hosts[0]].process else { return };
-            let deleted = process.groups.delete(group);
-            world.follow((hosts[0], group).into(), "delete".to_owned(), deleted, |_, ()| {});
+    /// Gives a creation too little time. If the shard exists all the same, it is deleted.
+    fn abandon_creation(&mut self) {
+        let client = self.any_client();
+        let hasty = client.with_timeout(Duration::from_millis(self.load.below(ABANDON_MS_MAX)));
+        let creating = async move {
+            hasty.create(ABANDONED).await?;
+            client.delete(ABANDONED).await
+        };
+        self.spawn(OUTSIDE, creating, |world, result| {
+            world.journal.add("creations and deletions given up", result.is_err().into());
+        });
+    }
+
+    /// Asks for a host to be drained, again and again until it is.
+    fn drain(&mut self, host: NodeId) {
+        self.drained = Some(host);
+        let (client, runtime) = (self.any_client(), self.runtime_beside(host, true));
+        let draining = async move {
+            runtime.sleep(Duration::from_micros(PAUSE_US.0)).await;
+            client.drain(host).await
+        };
+        self.spawn(OUTSIDE, draining, move |world, result| {
+            world.journal.note(host, format_args!("was to be drained: {result:?}"));
+            if result.is_ok() { world.journal.count("hosts drained") } else { world.drain(host) }
         });
     }
 

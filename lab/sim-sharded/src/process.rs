@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::error::Error;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use jangada::driver::{Job, MemberMetadata, Now, Place, StateJob};
 use jangada::host::{Factory, GroupsStart, Host, Mailbox, SharedHost, StartedHost};
 use jangada::raw::{self, Versions};
@@ -14,16 +15,15 @@ use jangada::replica::Replica;
 use jangada::{GroupId, Groups, Handle, IntoReplica, NodeId};
 use jangada_net::MemberList;
 use jangada_net::handshake::PeerKey;
-use jangada_sharded::agent::Agent;
-use jangada_sharded::directory::Directory;
+use jangada_shards::driver::{Directory, Router, RouterStart, run_agent};
 use jangada_sim::panics;
 use jangada_sim::runtime::{self, EndpointStart, Found, LogThread, Recovery, Settings};
 use jangada_sim::world::clocks::Clocks;
 use jangada_sim::{Choices, SimDisk};
 use jangada_wal::Identity;
 
-use crate::executor::Wakeup;
-use crate::machine::{ObservedRange, Ranges};
+use crate::executor::Sleeper;
+use crate::machine::{Observed, ObservedRange, Ranges};
 use crate::network::address_of;
 use crate::threads::EventThread;
 use crate::world::{Event, ProcessEvent, World};
@@ -60,6 +60,8 @@ pub(crate) struct Server {
     /// The list with which it has joined, unless it is a founder.
     pub(crate) member_list: Option<MemberList>,
     pub(crate) clocks: Clocks,
+    /// The copy of the directory that its next process starts with.
+    saved: Arc<Directory>,
     /// Counts the ended processes, so that events for an earlier one are dropped.
     pub(crate) boot: u64,
     pub(crate) process: Option<Process>,
@@ -87,7 +89,8 @@ pub(crate) struct Process {
     pub(crate) shared: Arc<SharedHost>,
     pub(crate) root: Handle<Directory>,
     pub(crate) groups: Groups<ObservedRange>,
-    pub(crate) agent: Agent<ObservedRange>,
+    pub(crate) router: Arc<Router<Observed>>,
+    agent: BoxFuture<'static, ()>,
     pub(crate) log: LogThread,
     /// Whether a turn of the log is scheduled.
     pub(crate) is_logging: bool,
@@ -113,6 +116,7 @@ impl Server {
             key: Arc::new(PeerKey::generate()),
             member_list: None,
             clocks: Clocks::default(),
+            saved: Arc::default(),
             boot: 0,
             process: None,
             command_version: 1,
@@ -228,11 +232,15 @@ impl World {
         if !self.has_agents {
             return;
         }
-        let now = self.clock_of(host);
-        let agent = &mut self.servers[host].running().agent;
-        let before = agent.actions_begun();
-        agent.tick(Duration::from_micros(now.monotonic_us));
-        self.journal.add("actions of the balancer", agent.actions_begun() - before);
+        let Process { agent, router, .. } = self.servers[host].running();
+        let before = router.actions_begun();
+        assert!(agent.now_or_never().is_none(), "an agent runs for as long as its host");
+        self.journal.add("actions of the balancer", router.actions_begun() - before);
+        let directory = router.directory();
+        if !Arc::ptr_eq(&directory, &self.servers[host].saved) {
+            directory.ranges.keys().for_each(|group| self.checker.list(*group));
+            self.servers[host].saved = directory;
+        }
     }
 
     pub(crate) fn clock_of(&self, host: NodeId) -> Now {
@@ -291,16 +299,22 @@ impl World {
         let (root, groups) = (Handle::from(root), Groups::from(raw::Groups::new(shared.clone())));
         let hosts = std::iter::once(first).chain(others).enumerate();
         let endpoint = EndpointStart::new(&recovery, &settings, self.peer_settings(host));
+        let router = Router::new(RouterStart {
+            root: root.clone(),
+            groups: groups.clone(),
+            runtime: self.runtime_beside(host, true),
+            settings: self.setup.balancer(),
+            address: host.to_string(),
+            zone: self.setup.zone_of(host).to_string(),
+            folder: std::path::PathBuf::new(),
+            saved: self.servers[host].saved.clone(),
+        });
         let process = Process {
             threads: hosts.map(|(thread, part)| self.event_thread(host, thread, part)).collect(),
             mailbox,
             shared,
-            agent: Agent::new(
-                root.clone(),
-                groups.clone(),
-                host.to_string(),
-                self.setup.balancer(),
-            ),
+            agent: run_agent(router.clone()).boxed(),
+            router,
             root,
             groups,
             boot_count: recovery.boot_count(),
@@ -350,7 +364,12 @@ impl World {
         let placement = self.setup.placement;
         let directory = Directory::default().into_replica().map_err(|error| error.to_string())?;
         let command_version = self.servers[host].command_version;
-        let ranges = Ranges { placement, command_version, observer: self.observer.clone() };
+        let ranges = Ranges {
+            application: self.setup.application.clone(),
+            placement,
+            command_version,
+            observer: self.observer.clone(),
+        };
         let groups = Some(GroupsStart {
             factory: Factory::new(ranges, self.servers[host].groups_disk.handle())?,
             found: recovery.log.shared.groups(),
@@ -366,7 +385,7 @@ impl World {
         part.inspect_members();
         EventThread {
             host: Rc::new(RefCell::new(part)),
-            waker: self.executor.waker(Wakeup::Thread { host, thread }),
+            waker: self.executor.waker(Sleeper::Thread { host, thread }),
             is_woken: false,
             deadline_us: None,
             steps: 0,

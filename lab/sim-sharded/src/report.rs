@@ -62,7 +62,7 @@ impl World {
             ..Report::default()
         };
         let counts = self.journal.counts.iter().map(|(what, n)| ([HAPPENED, *what, "all"], *n));
-        Held { report, requests: self.clients.answered, counts: counts.collect() }
+        Held { report, requests: self.answered, counts: counts.collect() }
     }
 
     fn failure(&self, group: Option<GroupId>, invariant: String, reason: &str) -> Failure {

@@ -1,22 +1,22 @@
 //! What must hold once the faults, the clients and the operator have stopped.
 //!
-//! The cluster is *in order* when its ranges cover all keys exactly once, each has three voters
-//! that agree, and nothing is left of any other member. It is *at rest* when it has stayed so for a
-//! while in which no balancer has acted. Then every key is read and written once more.
+//! The cluster is *in order* when the ranges of each shard cover all keys exactly once, each has
+//! three voters that agree, and nothing is left of any other member. It is *at rest* when it has
+//! stayed so for a while in which no balancer has acted. Then each key is used once more.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use jangada::driver::{Place, host_of};
 use jangada::host::{MemberState, member_name};
 use jangada::raw::Status;
 use jangada::{GroupId, NodeId, RoleKind};
-use jangada_sharded::balancer;
-use jangada_sharded::directory::Directory;
-use jangada_sharded::range::{Condition, Span, Write};
+use jangada_shards::driver::{Directory, covers_all_keys, plan};
 use jangada_sim::Rest;
 
-use crate::clients::{Answer, KEYS, Request, key};
+use crate::application::Kind;
 use crate::journal::{Name, Subject};
+use crate::model::{Existence, SHARDS};
 use crate::operator::REPLICAS;
 use crate::process::{Death, Server};
 use crate::world::{Stopped, World};
@@ -61,6 +61,8 @@ fn require(
 const WORK_FINISHES: &str = "once faults stop, all pending work finishes";
 const RANGES_SERVE: &str = "once faults stop, each range has three voters and serves";
 const KEYS_ARE_COVERED: &str = "once faults stop, the ranges cover all keys exactly once";
+const IS_PLACED: &str =
+    "once faults stop, each range is spread over the zones and off drained hosts";
 const NOTHING_IS_LEFT: &str = "once faults stop, nothing is left of removed members";
 const LOG_IS_BOUNDED: &str = "once faults stop, the log is within its limit";
 const BALANCER_RESTS: &str = "once faults stop, the balancer stops acting";
@@ -86,14 +88,13 @@ impl Server {
 }
 
 impl World {
-    /// Stops the faults, waits for the cluster to come to rest, and checks the whole history.
+    /// Stops the faults, waits for the cluster to come to rest, and checks that it serves.
     pub(crate) fn finish(&mut self) -> Result<Rest, Stopped> {
         self.journal.note(Subject::default(), format_args!("the faults stop"));
         self.stop_faults();
         (self.is_calm, self.has_agents) = (true, true);
         let rest = self.come_to_rest()?;
-        let contents = self.read_and_write_all_keys()?;
-        self.check_history(&contents)?;
+        self.use_all_keys()?;
         Ok(rest)
     }
 
@@ -111,7 +112,7 @@ impl World {
                 self.restart_hosts_with_failed_members();
             }
             let order = self.check_order();
-            // The example places leaders by load and the library by count, so the two would undo
+            // The agents place leaders by load and the library by count, so the two would undo
             // each other's work. If the library's balancer is on, that is the one that must rest.
             self.has_agents = order.is_err() || !self.setup.balances_leaders;
             let before = std::mem::replace(&mut changes, self.changes());
@@ -150,7 +151,13 @@ impl World {
     }
 
     fn are_all_ranges_led(&self) -> bool {
-        self.checker.ranges().all(|(group, _)| self.leader_of(group).is_some())
+        self.directory().ranges.keys().all(|group| self.leader_of(*group).is_some())
+    }
+
+    /// The first host's copy of the directory.
+    fn directory(&self) -> Arc<Directory> {
+        let process = self.servers[NodeId(1)].process.as_ref();
+        process.map(|process| process.router.directory()).unwrap_or_default()
     }
 
     fn restart_hosts_with_failed_members(&mut self) {
@@ -165,6 +172,7 @@ impl World {
     }
 
     fn check_order(&self) -> Result<(), Unrest> {
+        let directory = self.directory();
         let mut groups: BTreeMap<GroupId, Vec<Status>> = BTreeMap::new();
         for server in self.servers.iter() {
             let host = server.id;
@@ -177,10 +185,7 @@ impl World {
             let members = server.members();
             check_files(server, &members)?;
             for (Place { group, .. }, state, status) in members {
-                if self.checker.is_excused(group) {
-                    continue;
-                }
-                let is_range = self.checker.span(group).is_some();
+                let is_range = directory.ranges.contains_key(&group);
                 let invariant = if is_range { RANGES_SERVE } else { NOTHING_IS_LEFT };
                 require(is_range && status.is_some(), invariant, Some(group), || {
                     format!("host {host} has a member that is {state:?}")
@@ -188,29 +193,54 @@ impl World {
                 groups.entry(group).or_default().extend(status);
             }
         }
-        for (group, _) in self.checker.ranges() {
+        for &group in directory.ranges.keys() {
             check_range(group, groups.get(&group).map_or(&[], Vec::as_slice))?;
+            self.check_place(group, &groups[&group])?;
             let version = groups[&group][0].applied_state.versions().commands;
             require(version == self.common_version, WORK_FINISHES, Some(group), || {
                 format!("it has the version {version}, although all hosts support more")
             })?;
         }
-        self.check_coverage()?;
+        self.check_shards(&directory)?;
         let waiting = self.executor.waiting_host();
         require(waiting.is_none(), WORK_FINISHES, None, || {
             format!("a request or an operation still waits on host {waiting:?}")
         })
     }
 
-    fn check_coverage(&self) -> Result<(), Unrest> {
-        let mut spans: Vec<&Span> = self.checker.ranges().map(|(_, span)| span).collect();
-        spans.sort_by_key(|span| &span.start);
-        let starts = spans.iter().map(|span| Some(span.start.as_str())).chain([None]);
-        let ends = [Some("")].into_iter().chain(spans.iter().map(|span| span.end.as_deref()));
-        require(starts.eq(ends), KEYS_ARE_COVERED, None, || format!("the ranges have {spans:?}"))
+    fn check_place(&self, group: GroupId, members: &[Status]) -> Result<(), Unrest> {
+        let zones = |hosts: &[NodeId]| {
+            hosts.iter().map(|host| self.setup.zone_of(*host)).collect::<BTreeSet<_>>().len()
+        };
+        let hosts: Vec<NodeId> = members.iter().map(|member| host_of(member.id)).collect();
+        let mut usable = self.servers.ids();
+        usable.retain(|host| Some(*host) != self.drained);
+        let is_placed =
+            hosts.iter().all(|host| usable.contains(host)) && zones(&hosts) == zones(&usable);
+        require(is_placed, IS_PLACED, Some(group), || format!("it is on {hosts:?}"))
     }
 
-    /// Checks that the example's balancer is quiet because it is content, and not because it is
+    fn check_shards(&self, directory: &Directory) -> Result<(), Unrest> {
+        for (shard, name) in SHARDS.into_iter().enumerate() {
+            let is_listed = directory.shards.contains_key(name);
+            let existence = if is_listed { Existence::Present } else { Existence::Absent };
+            require(self.model.existence(shard) == existence, WORK_FINISHES, None, || {
+                format!("{name} is not as its owner wants it: {:?}", directory.shards.get(name))
+            })?;
+        }
+        directory.shards.iter().try_for_each(|(name, shard)| {
+            let spans =
+                shard.ranges.values().map(|group| &directory.ranges[group].range.header.span);
+            require(!shard.is_deleting, WORK_FINISHES, None, || {
+                format!("{name} is being deleted")
+            })?;
+            require(covers_all_keys(spans.clone()), KEYS_ARE_COVERED, None, || {
+                format!("the ranges of {name} have {:?}", Vec::from_iter(spans))
+            })
+        })
+    }
+
+    /// Checks that the agents' balancer is quiet because it is content, and not because it is
     /// stuck.
     fn check_directory(&mut self) -> Result<Result<(), Unrest>, Stopped> {
         if self.setup.balances_leaders {
@@ -221,7 +251,7 @@ impl World {
         let directory = self.wait("a read of the directory", &read)?;
         let is_content = directory.as_ref().is_ok_and(|directory| {
             directory.ranges.values().all(|entry| entry.action.is_none())
-                && balancer::plan(directory, &self.setup.balancer()).is_empty()
+                && plan(directory, &self.setup.balancer()).is_empty()
         });
         Ok(require(is_content, BALANCER_RESTS, None, || format!("the directory is {directory:?}")))
     }
@@ -249,55 +279,25 @@ impl World {
         }
     }
 
-    /// Reads each key, and has its range log a swap that fails. Returns the keys and their values.
-    fn read_and_write_all_keys(&mut self) -> Result<Vec<(String, String)>, Stopped> {
+    /// Repeats the last query of each key, and then its last command, through a new client.
+    fn use_all_keys(&mut self) -> Result<(), Stopped> {
         // These requests are load, to which the balancer must not react any more.
         self.has_agents = false;
-        let mut contents = Vec::new();
-        for key in (0..KEYS).map(key) {
-            let owner = self.checker.ranges().find(|(_, span)| span.contains(&key));
-            let (group, _) = owner.expect("the ranges cover all keys");
-            let mut hosts = self.servers.ids();
-            hosts.retain(|host| self.servers[*host].status(group).is_some());
-            let condition = Condition::Holds(Some("a value that no key has".to_owned()));
-            let swap = Request::Write(Write { key: key.clone(), value: None, condition });
-            for request in [swap, Request::Get(key.clone())] {
-                let host = *self.load.pick(&hosts);
-                match self.ask_at_rest(host, group, request)? {
-                    Answer::Value(Some(value)) => contents.push((key.clone(), value)),
-                    Answer::Value(None) | Answer::Written(_) => {}
-                    other => {
-                        let seen = format!("host {host} answers {other:?} for {key}");
-                        return Err(self.checker.fail(Some(group), RANGES_SERVE, seen));
-                    }
-                }
+        let last = self.model.operations().map(|(shard, operation)| {
+            ((operation.kind == Kind::Propose, shard, operation.key.clone()), operation.clone())
+        });
+        let last: BTreeMap<_, _> = last.collect();
+        let client = self.new_client();
+        for ((_, shard, key), operation) in last {
+            let answer = self.call(client.clone(), shard, operation);
+            if let Err(error) = self.wait("a request", &answer)?
+                && self.model.existence(shard) == Existence::Present
+            {
+                let seen = format!("a request for {key:?} of {} fails: {error}", SHARDS[shard]);
+                return Err(self.checker.fail(None, RANGES_SERVE, seen));
             }
         }
-        Ok(contents)
-    }
-
-    /// Asks a group's member on a host, and waits for the answer.
-    ///
-    /// Some seeds keep next to no entries for followers, so one that lags by a single sync may need
-    /// a snapshot without any fault. That leaves its commands in doubt, and only then is the
-    /// request made a second time.
-    pub(crate) fn ask_at_rest(
-        &mut self,
-        host: NodeId,
-        group: GroupId,
-        request: Request,
-    ) -> Result<Answer, Stopped> {
-        let snapshots = |world: &World| {
-            world.servers[host].status(group).map(|status| status.snapshots_installed)
-        };
-        let before = snapshots(self);
-        let first = self.ask(host, group, request.clone());
-        let answer = self.wait("a request", &first)?;
-        if !matches!(answer, Answer::InDoubt(_)) || snapshots(self) == before {
-            return Ok(answer);
-        }
-        let second = self.ask(host, group, request);
-        self.wait("a request", &second)
+        Ok(())
     }
 }
 

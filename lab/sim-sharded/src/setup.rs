@@ -4,14 +4,17 @@
 //! rewrite the log. So the limits here are tiny, and each seed draws its own.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::Placement;
 use jangada::raw::Options;
-use jangada_sharded::balancer::Settings;
+use jangada::{NodeId, Placement};
+use jangada_shards::Settings;
 use jangada_sim::fault_injector::Suppressed;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::{Choices, Fault, FaultPlan, FaultRates, Plan};
+
+use crate::application::Application;
 
 /// The labels of the random sequences that this module draws from.
 const SETUP_LABEL: u64 = 0x7368_6172_6400;
@@ -87,13 +90,16 @@ pub(crate) struct Setup {
     pub(crate) segment_bytes: u64,
     pub(crate) log_bytes_max: u64,
     pub(crate) clients: u64,
-    pub(crate) value_bytes: usize,
+    pub(crate) application: Arc<Application>,
+    pub(crate) range_bytes_max: u64,
+    /// The hosts are dealt out to this many zones.
+    pub(crate) zones: u64,
 }
 
 impl Setup {
     /// Draws the settings of a plan. It has as many hosts as the plan has members, if those are
     /// enough.
-    pub(crate) fn of(plan: &Plan) -> Setup {
+    pub(crate) fn of(plan: &Plan, application: Arc<Application>, range_bytes_max: u64) -> Setup {
         let choices = &mut plan.seed.choices().apart(SETUP_LABEL);
         let hosts = choices.between(HOSTS.0, HOSTS.1);
         let segment_bytes = *choices.pick(&[16 << 10, 32 << 10]);
@@ -113,7 +119,9 @@ impl Setup {
             segment_bytes,
             log_bytes_max: segment_bytes * choices.between(4, 6),
             clients: plan.clients.unwrap_or(CLIENTS),
-            value_bytes: *choices.pick(&[20, 20, 700]),
+            application,
+            range_bytes_max,
+            zones: choices.between(1, 3),
             grows: choices.below(2) == 0,
         }
     }
@@ -129,8 +137,8 @@ impl Setup {
             balances_leaders: false,
             placement: Placement::Worker,
             member: Options { trailing_bytes_max: 0, save_after_bytes: 512, ..Options::default() },
-            value_bytes: 20,
-            ..Setup::of(&plan)
+            zones: 1,
+            ..crate::store::simulation(20).setup(&plan)
         }
     }
 
@@ -139,15 +147,18 @@ impl Setup {
         (self.hosts - u64::from(self.grows)).max(self.root_voters)
     }
 
-    /// The balancer's settings: a range is split once it has four keys, and rounds are short.
+    pub(crate) fn zone_of(&self, host: NodeId) -> u64 {
+        host.0 % self.zones
+    }
+
+    /// The balancer's settings: a range is split once it has a few keys, and rounds are short.
     pub(crate) fn balancer(&self) -> Settings {
         Settings {
             round: Duration::from_millis(500),
-            range_bytes_max: 4 * self.value_bytes as u64,
+            range_bytes_max: self.range_bytes_max,
             range_requests_max: 15,
             down_after_rounds: 8,
             pause_rounds: 4,
-            timeout_rounds: 20,
             ..Settings::default()
         }
     }

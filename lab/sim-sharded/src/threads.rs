@@ -12,8 +12,7 @@ use jangada::host::{Host, HostIo, MemberState, Readiness};
 use jangada::replica::{Replica, SessionReply};
 use jangada::{GroupId, NodeId};
 use jangada_net::{PeerMessage, Route, SendError};
-use jangada_sharded::directory::Directory;
-use jangada_sharded::range::Reply;
+use jangada_shards::driver::{Directory, RangeReply};
 use jangada_sim::panics;
 
 use crate::machine::ObservedRange;
@@ -213,7 +212,7 @@ impl HostIo for SimIo<'_> {
 
     fn inspect_effect(&mut self, place: Place, effect: &dyn Any) {
         let journal = &mut self.world.journal;
-        match effect.downcast_ref::<Effect<SessionReply<Reply>>>() {
+        match effect.downcast_ref::<Effect<SessionReply<RangeReply<(usize, u64)>>>>() {
             Some(Effect::StateJob(StateJob::Save(_))) => journal.count("saves"),
             Some(Effect::Stop(reason)) => journal.note(place, format_args!("stops: {reason:?}")),
             _ => {}

@@ -8,23 +8,29 @@
 
 use std::ops::{Index, IndexMut};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 
 use jangada::driver::{Job, SnapshotWork};
 use jangada::{GroupId, NodeId};
+use jangada_shards::Client;
+use jangada_shards::driver::Response;
 use jangada_sim::fault_injector::FaultInjector;
 use jangada_sim::runtime::Transports;
 use jangada_sim::runtime::network::{Network, Timing};
 use jangada_sim::world::queue::Queue;
 use jangada_sim::{Bounds, Choices, FaultCounts};
+use tokio::sync::oneshot;
 
+use crate::calls::Parcel;
 use crate::chaos::Damage;
 use crate::checker::Checker;
-use crate::clients::{Clients, Request};
 use crate::executor::{Executor, Slot};
 use crate::joining::ADD_US;
 use crate::journal::Journal;
-use crate::machine::Applied;
+use crate::machine::{Applied, Observed};
+use crate::model::{Existence, Model, SHARDS};
 use crate::process::Server;
 use crate::setup::Setup;
 
@@ -58,12 +64,12 @@ pub(crate) enum Event {
     Freed(NodeId),
     /// A client begins a request.
     Request,
-    /// A client follows a host's advice to ask another one.
-    Redirected {
-        host: NodeId,
-        request: Request,
-        hops: u32,
-    },
+    /// A client creates or deletes a shard.
+    ChangeShard(usize, Existence),
+    /// The pause of a client or a router ends.
+    Timer(oneshot::Sender<()>),
+    /// A response arrives, or its connection breaks.
+    Responded(oneshot::Sender<Response>, Option<Box<Response>>),
     /// The operator begins an operation.
     Operate,
     /// The operator adds the host that is no founder.
@@ -95,7 +101,9 @@ pub(crate) enum ProcessEvent {
     SnapshotWork(Box<SnapshotWork>),
     /// The root member's oldest job on its saved states completes.
     StateJob,
-    /// The example's agent is called.
+    /// A request arrives.
+    Called(Box<Parcel>),
+    /// The agent is polled.
     Tick,
     Crash,
 }
@@ -141,7 +149,14 @@ pub(crate) struct World {
     pub(crate) transports: Transports,
     pub(crate) servers: Servers,
     pub(crate) executor: Executor,
-    pub(crate) clients: Clients,
+    pub(crate) clients: Vec<Client<Observed>>,
+    /// The time, for clients and routers.
+    pub(crate) clock_us: Arc<AtomicU64>,
+    pub(crate) model: Model,
+    /// The requests that have received a result.
+    pub(crate) answered: u64,
+    /// The host that the operator has set out to drain.
+    pub(crate) drained: Option<NodeId>,
     pub(crate) checker: Checker,
     pub(crate) journal: Journal,
     pub(crate) bounds: Bounds,
@@ -151,7 +166,7 @@ pub(crate) struct World {
     pub(crate) common_version: u16,
     /// Whether the faults, the clients and the operator have stopped.
     pub(crate) is_calm: bool,
-    /// Whether the example's agents run. A script acts alone until the calm phase.
+    /// Whether the agents run. A script acts alone until the calm phase.
     pub(crate) has_agents: bool,
     /// Takes what the state machines apply to `applied`.
     pub(crate) observer: Sender<Applied>,
@@ -178,7 +193,11 @@ impl World {
             network,
             servers: Servers(hosts.iter().copied().map(Server::new).collect()),
             executor: Executor::new(),
-            clients: Clients::new(),
+            clients: Vec::new(),
+            clock_us: Arc::default(),
+            model: Model::new(setup.application.clone()),
+            answered: 0,
+            drained: None,
             checker: Checker::default(),
             journal: Journal::new(setup.keeps_lines),
             bounds: Bounds::default(),
@@ -204,6 +223,8 @@ impl World {
     /// Starts the agents, the clients and the operator.
     pub(crate) fn start_load(&mut self) {
         self.has_agents = true;
+        self.clients = (0..self.setup.clients).map(|_| self.new_client()).collect();
+        (0..SHARDS.len()).for_each(|shard| self.change_shard(shard, Existence::Present));
         self.queue.push(0, Event::Request);
         self.queue.push(0, Event::Operate);
         self.schedule(ADD_US, Event::AddHost);
@@ -260,13 +281,18 @@ impl World {
         let transports_us = self.transports.next_us().filter(|due_us| *due_us <= end_us);
         let event = self.queue.pop_until(transports_us.unwrap_or(end_us));
         self.journal.now_us = self.now_us();
+        self.clock_us.store(self.now_us(), Ordering::Relaxed);
         let is_due = event.is_some() || transports_us.is_some();
         match event {
             Some(event) => self.carry_out(event),
             None => self.run_transports(),
         }
         while let Ok(applied) = self.applied.try_recv() {
-            self.checker.applied(applied, &mut self.journal);
+            if let Some(origin) = self.checker.origin_of_new(&applied)
+                && let Err(violation) = self.model.apply(&applied, origin)
+            {
+                self.checker.fail(Some(applied.group), violation.invariant, violation.seen);
+            }
         }
         self.run_wakeups();
         if self.checker.finding.is_some() { Err(Stopped) } else { Ok(is_due) }
@@ -280,7 +306,10 @@ impl World {
             Event::Heal => self.heal(),
             Event::Freed(host) => self.servers[host].free_disks(),
             Event::Request => self.begin_random_request(),
-            Event::Redirected { host, request, hops } => self.route(host, request, hops),
+            Event::ChangeShard(shard, goal) => self.change_shard(shard, goal),
+            Event::Timer(alarm) => drop(alarm.send(())),
+            Event::Responded(responder, Some(response)) => drop(responder.send(*response)),
+            Event::Responded(responder, None) => drop(responder),
             Event::Operate => self.operate(),
             Event::AddHost => self.add_host(),
             Event::Split { host, group } => self.split_anywhere(host, group),
@@ -304,6 +333,7 @@ impl World {
             ProcessEvent::Job(job) => self.complete_job(host, job),
             ProcessEvent::SnapshotWork(work) => self.snapshot_turn(host, work),
             ProcessEvent::StateJob => self.complete_state_job(host),
+            ProcessEvent::Called(parcel) => self.serve(*parcel),
             ProcessEvent::Tick => self.tick(host),
             ProcessEvent::Crash => self.crash(host),
         }

@@ -1,5 +1,7 @@
 //! The world `sharded`: a few seeds, and the scripted runs.
 
+mod guide;
+
 use jangada_sim::run::sweep::Next;
 use jangada_sim::{FaultPlan, Plan, Scenario, Seed, SweepOptions, sweep};
 use jangada_sim_sharded::{HAPPENED, ShardedScenario};
@@ -27,7 +29,10 @@ fn groups_split_and_move_safely_while_hosts_crash() {
         "snapshots installed",
         "rewrites",
         "actions of the balancer",
-        "groups created by the operator",
+        "shards created",
+        "shards deleted",
+        "creations and deletions given up",
+        "responses lost",
         "hosts joined",
         "upgrades completed",
         "downgrades",
@@ -73,7 +78,8 @@ histories! {
     removed_member_does_not_block_its_successor_on_the_same_host,
     snapshot_for_a_removed_member_does_not_delay_the_next,
     host_on_an_older_image_recovers_groups_that_it_has_forgotten,
-    command_that_a_snapshot_leaves_in_doubt_is_repeated_at_rest,
+    shards_serve_while_the_directory_has_no_quorum,
+    deletion_waits_for_a_range_without_a_quorum,
     new_group_is_excused_if_one_of_its_two_voters_loses_its_disk,
     elections_are_the_same_with_and_without_the_fast_path,
     groups_are_created_and_moved_during_an_upgrade,

@@ -58,9 +58,9 @@ mutants:
   bug: A range answers a read of a key that a split has taken from it
   seen: TiKV PR 1682
   edits:
-  - file: examples/sharded/src/range.rs
-    before: filter(|span| span.contains(&wanted.start))
-    after: filter(|_| true)
+  - file: crates/shards/src/range.rs
+    before: filter(|header| header.serves(key))
+    after: filter(|header| !header.is_sealed || header.serves(key))
 
 - name: member_without_a_leader_asks_nobody
   bug: A member that was down during its removal stays for ever
@@ -101,3 +101,39 @@ mutants:
   - file: crates/jangada/src/host/balance.rs
     before: quota_of(voter) > 0 && member.keeps_up(*voter)
     after: quota_of(voter) > 0 && member.is_answering(*voter)
+
+- name: command_in_doubt_follows_its_key
+  bug: A client takes a command in doubt to another session, or to the other half of a split
+  finders: [sharded world]
+  prints: a command is applied once
+  edits:
+  - file: crates/shards/src/client/ranges.rs
+    before: is_in_doubt |= error.is_in_doubt();
+    after: let error = error.without_doubt(); is_in_doubt |= error.is_in_doubt();
+
+- name: name_is_free_before_its_shard_is_sealed
+  bug: A deletion succeeds while clients with old routes can still use the shard
+  finders: [sharded world]
+  prints: a shard serves from its creation
+  edits:
+  - file: crates/shards/src/directory.rs
+    before: covers_all_keys(sealed)
+    after: covers_all_keys(sealed) || true
+
+- name: abandoned_creation_leaves_an_orphan
+  bug: A creation whose client has died keeps its groups for ever
+  finders: [sharded world]
+  prints: nothing is left
+  edits:
+  - file: crates/shards/src/directory.rs
+    before: "group.0 <= self.last_id && !is_awaited"
+    after: "group.0 <= self.last_id && !is_awaited && header.is_some_and(|own| own.is_sealed)"
+
+- name: balancer_ignores_zones
+  bug: All replicas of a range may lie in one zone
+  finders: [sharded world]
+  prints: spread over the zones
+  edits:
+  - file: crates/shards/src/balancer.rs
+    before: "zone(**other) == zone(host)"
+    after: "zone(**other) == zone(host) && false"

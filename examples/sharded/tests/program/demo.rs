@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 #[test]
 fn the_store_stays_linearizable_while_ranges_split_and_hosts_join_and_die() {
+    let _ports = crate::PORTS.blocking_lock();
     let folder = tempfile::tempdir().unwrap();
     let mut demo = Command::new(env!("CARGO_BIN_EXE_sharded"));
     demo.args(["demo", "--seconds", "1", "--output", "json"]).env("TMPDIR", folder.path());

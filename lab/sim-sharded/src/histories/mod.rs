@@ -12,14 +12,17 @@ mod promises;
 use jangada::driver::{generation_of, host_of, member_id};
 use jangada::{GroupError, GroupId, Groups, Index, NodeId, ResponseFuture, Term};
 use jangada_raft::{HardState, Raft};
-use jangada_sharded::directory;
-use jangada_sharded::range::Command;
+use jangada_shards::driver::{Change, Descriptor, Header, Outcome, RangeCommand};
+use jangada_shards::{Error, Span};
 use jangada_sim::world::topology::Topology;
 
-use crate::clients::{Answer, KEYS, Request, key};
+use crate::application::{Operation, Request};
+use crate::clients::WRONG_RANGE;
 use crate::machine::ObservedRange;
+use crate::model::{Existence, SHARDS};
 use crate::process::Death;
 use crate::setup::Setup;
+use crate::store::{Command, KEYS, Query, Store, key};
 use crate::world::{Stopped, World};
 pub use promises::*;
 
@@ -154,11 +157,18 @@ pub fn new_group_has_a_leader_soon_although_its_first_campaign_fails() -> Result
 pub fn old_group_serves_no_key_that_the_new_group_has_written() -> Result<(), String> {
     run(&|world, old| {
         world.split_without(C, old)?;
-        let read = world.ask(C, old, Request::Get(key(RIGHT_KEY)));
+        let read = world.ask(
+            C,
+            (0, old),
+            Operation::of::<Store>(&Request::Query(Query::Get(key(RIGHT_KEY)))),
+        );
         world.run_for(SECOND_US / 2)?;
         world.release_jobs(C);
         let answer = world.wait("the read", &read)?;
-        world.expect(answer == Answer::WrongRange, "the old group refuses the read")
+        world.expect(
+            answer == Err(Error::Unavailable(WRONG_RANGE.to_owned())),
+            "the old group refuses the read",
+        )
     })
 }
 
@@ -166,7 +176,7 @@ pub fn old_group_serves_no_key_that_the_new_group_has_written() -> Result<(), St
 /// with one of a deleted group (TiKV #804; CockroachDB #60259).
 pub fn member_that_missed_its_removal_goes_although_its_peers_are_gone() -> Result<(), String> {
     run(&|world, moved| {
-        let deleted = world.perform(A, |groups| groups.create(&[A, B, C]))?;
+        let deleted = world.create(A, &[A, B, C])?;
         world.run_for(SECOND_US)?;
         world.keep_down(C);
         world.perform(A, |groups| groups.delete(deleted))?;
@@ -232,23 +242,6 @@ pub fn host_on_an_older_image_recovers_groups_that_it_has_forgotten() -> Result<
     })
 }
 
-/// A follower proposes a command, and gets its entry only within a snapshot. The final check of a
-/// run must then ask again.
-pub fn command_that_a_snapshot_leaves_in_doubt_is_repeated_at_rest() -> Result<(), String> {
-    run(&|world, group| {
-        world.keep_down(C);
-        let last = world.applied(A, group);
-        world.purge_beyond(group, last)?;
-        world.bring_up(C);
-        world.run_until("the member runs", &|world| world.servers[C].status(group).is_some())?;
-        let write = Request::Write(world.put(LEFT_KEY));
-        let before = world.applied(A, group);
-        let answer = world.ask_at_rest(C, group, write)?;
-        world.expect(world.applied(C, group).0 == before.0 + 2, "there are two attempts")?;
-        world.expect(matches!(answer, Answer::Written(_)), "the second attempt succeeds")
-    })
-}
-
 /// A new group stops at two voters, and the second loses its data. No host can prevent that the
 /// group then has no quorum, so the checks must not ask for one.
 pub fn new_group_is_excused_if_one_of_its_two_voters_loses_its_disk() -> Result<(), String> {
@@ -256,8 +249,8 @@ pub fn new_group_is_excused_if_one_of_its_two_voters_loses_its_disk() -> Result<
         world.take_image(E);
         world.run_until("all peers know a later start", &|world| world.is_image_recognised(E))?;
         world.await_hosts()?;
-        let pair = world.perform(D, |groups| groups.create(&[D, E]))?;
-        let grown = world.perform(D, |groups| groups.create(&[D, E, F]))?;
+        let pair = world.create(D, &[D, E])?;
+        let grown = world.create(D, &[D, E, F])?;
         world.run_for(SECOND_US)?;
         world.roll_back(E);
         let excused = [pair, grown].map(|group| world.checker.is_excused(group));
@@ -310,21 +303,32 @@ fn run_with(setup: Setup, script: Script<'_>) -> Result<(), String> {
 }
 
 impl World {
-    /// Does what the agents do in a new cluster, and writes enough for the members to save states.
+    /// Creates a shard on the first three hosts, and writes enough for the members to save states.
     fn create_first_range(&mut self) -> Result<GroupId, Stopped> {
         self.await_hosts()?;
         self.run_until("the root group has a leader", &|world| {
             world.raft(A, GroupId::ROOT, Raft::leader).flatten().is_some()
         })?;
-        let group = self.perform(A, |groups| groups.create(&[A, B, C]))?;
         let process = self.servers[A].running();
-        let nominated = process.root.propose(directory::Command::Nominate(group));
-        let range = process.groups.get(group).expect("the founder stays");
-        let claimed = self.begin(A, async move {
-            nominated.await.is_ok() && range.propose(Command::Claim).await.is_ok()
-        });
-        let is_claimed = self.wait("the claim", &claimed)?;
-        self.expect(is_claimed, "the first range claims all keys")?;
+        let (root, groups) = (process.root.clone(), process.groups.clone());
+        let created = self.complete(A, async move {
+            let reserved = root.propose(Change::Reserve(SHARDS[0].to_owned())).await;
+            let Ok(Outcome::Reserved(shard)) = reserved else { return None };
+            let added = root.propose(Change::AddGroup(shard)).await;
+            let Ok(Outcome::Group(group, name)) = added else { return None };
+            groups.create_as(group, None, &[A, B, C]).await.ok()?;
+            let header = Header { name, shard, ..Header::default() };
+            groups
+                .get(group)
+                .ok()?
+                .propose(RangeCommand::Claim(header.clone().into()))
+                .await
+                .ok()?;
+            let range = Descriptor::new(group, header, vec![A, B, C], A);
+            root.propose(Change::Ready(range.into())).await.ok().map(|_| group)
+        })?;
+        let group = created.expect("a creation without faults succeeds");
+        self.model.set(0, Existence::Present);
         (0..KEYS).step_by(3).try_for_each(|number| self.write(group, number))?;
         self.run_for(SECOND_US)?;
         Ok(group)
@@ -368,7 +372,7 @@ impl World {
     /// Creates further groups, lets them fall idle, and takes their leaders away in three ways.
     fn lose_leaders(&mut self) -> Result<(), Stopped> {
         for hosts in [[A, D, E], [B, D, F], [B, C, E], [D, E, F]] {
-            self.perform(hosts[0], |groups| groups.create(&hosts))?;
+            self.create(hosts[0], &hosts)?;
         }
         for (host, death) in [(A, Some(Death::Killed)), (B, Some(Death::PowerLost)), (D, None)] {
             self.run_for(8 * SECOND_US)?;
@@ -406,21 +410,32 @@ impl World {
     }
 
     fn split(&mut self, group: GroupId) -> Result<GroupId, Stopped> {
-        let (left, right) = Command::split_at(&key(SPLIT_KEY));
+        let [left, right] = Span::sides_of(&key(SPLIT_KEY).into()).map(RangeCommand::Narrow);
         self.perform(A, |groups| groups.split(group, left, right))
     }
 
     /// An operation goes on although its future is dropped.
     fn begin_split(&mut self, group: GroupId) {
-        let (left, right) = Command::split_at(&key(SPLIT_KEY));
+        let [left, right] = Span::sides_of(&key(SPLIT_KEY).into()).map(RangeCommand::Narrow);
         drop(self.servers[A].running().groups.split(group, left, right));
     }
 
+    /// Creates a group with an ID that the directory has passed, so that the agents remove it.
+    fn create(&mut self, founder: NodeId, hosts: &[NodeId]) -> Result<GroupId, Stopped> {
+        let id = GroupId(self.journal.count_of("members created"));
+        self.perform(founder, |groups| groups.create_as(id, None, hosts))
+    }
+
+    /// A write of a value that no other write has.
+    fn put(&self, number: u64) -> Operation {
+        let value = format!("{:.<20}", self.model.operations().len());
+        Operation::of::<Store>(&Request::Propose(Command::Set(key(number), Some(value))))
+    }
+
     fn write(&mut self, group: GroupId, number: u64) -> Result<(), Stopped> {
-        let write = Request::Write(self.put(number));
-        let answer = self.ask(A, group, write);
+        let answer = self.ask(A, (0, group), self.put(number));
         let answer = self.wait("a write", &answer)?;
-        self.expect(matches!(answer, Answer::Written(_)), "the writes of a script succeed")
+        self.expect(answer.is_ok(), "the writes of a script succeed")
     }
 
     /// Writes until the leader no longer has the entry after `index`.

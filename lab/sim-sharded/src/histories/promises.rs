@@ -1,19 +1,23 @@
-//! Scripted runs for what the guide to groups promises about upgrades, sessions and sick members.
+//! Scripted runs for what the guides promise about upgrades, sessions, sick members and outages.
 
 use jangada::driver::Job;
 use jangada::{GroupError, GroupId, GroupState, HostProblem, NodeId, SessionError, Trouble};
-use jangada_sharded::range::Command;
+use jangada_shards::Client;
+use jangada_shards::driver::RangeCommand;
 
-use super::{A, B, C, D, F, LEFT_KEY, RIGHT_KEY, SECOND_US, run, run_with};
-use crate::clients::KEYS;
+use super::{A, B, C, D, E, F, LEFT_KEY, RIGHT_KEY, SECOND_US, run, run_with};
+use crate::executor::OUTSIDE;
+use crate::machine::{Command, Observed};
+use crate::model::{Existence, SHARDS};
 use crate::setup::Setup;
+use crate::store::KEYS;
 use crate::world::{Stopped, World};
 
 /// While one host is old, groups are created and moved as before, and any host can go back.
 pub fn groups_are_created_and_moved_during_an_upgrade() -> Result<(), String> {
     run(&|world, range| {
         world.restart_with(&[A, B, C], 2)?;
-        world.perform(A, |groups| groups.create(&[A, D, F]))?;
+        world.create(A, &[A, D, F])?;
         world.perform(A, |groups| groups.set_hosts(range, &[A, B, D]))?;
         world.restart_with(&[B], 1)?;
         world.write(range, LEFT_KEY)
@@ -30,7 +34,7 @@ pub fn completed_upgrade_outlasts_restarts() -> Result<(), String> {
         world.keep_down(F);
         hosts.iter().for_each(|host| world.crash(*host));
         world.run_for(12 * SECOND_US)?;
-        let new = world.perform(D, |groups| groups.create(&[D]))?;
+        let new = world.create(D, &[D])?;
         world.await_version(D, new, 2)?;
 
         world.bring_up(F);
@@ -49,13 +53,15 @@ pub fn session_of_one_half_is_refused_by_the_other() -> Result<(), String> {
         let new = world.split(old)?;
         let groups = &world.servers[A].running().groups;
         let [left, right] = [old, new].map(|id| groups.get(id).expect("both halves serve"));
-        let write = world.put(RIGHT_KEY);
+        let mut write = world.put(RIGHT_KEY);
+        world.model.begin(0, &mut write);
+        let write = RangeCommand::Apply(Command::Client(write));
         let reply = world.complete(A, async move {
             for _ in 0..8 {
                 right.open_session().await?;
             }
             left.open_session().await?;
-            right.propose_in_session(left.open_session().await?, 1, Command::Write(write)).await
+            right.propose_in_session(left.open_session().await?, 1, write).await
         })?;
         let is_refused = matches!(reply, Err(SessionError::Expired { .. }));
         world.expect(is_refused, "no session is taken for another")
@@ -70,7 +76,7 @@ pub fn balancer_passes_over_a_member_that_is_still_applying() -> Result<(), Stri
         // The member applies a batch each second, so it is slow, but never counts as blocked.
         for second in 0..12 {
             if second == 5 {
-                world.perform(A, |groups| groups.create(&[A]))?;
+                world.create(A, &[A])?;
             }
             (0..2 * KEYS).try_for_each(|number| world.write(range, number % KEYS))?;
             world.run_for(SECOND_US)?;
@@ -100,7 +106,50 @@ pub fn blocked_leader_is_visible_and_can_be_moved_away() -> Result<(), String> {
     })
 }
 
+/// The directory loses its quorum. The range then splits, and all remaining hosts restart. A new
+/// client still reaches both halves, through a host that has neither.
+pub fn shards_serve_while_the_directory_has_no_quorum() -> Result<(), String> {
+    run(&|world, range| {
+        let client = world.client_of_reported_cluster()?;
+        [C, D, E].into_iter().for_each(|host| world.keep_down(host));
+        world.split(range)?;
+        world.restart_with(&[A, B, F], 1)?;
+        world.has_agents = true;
+        [LEFT_KEY, RIGHT_KEY].into_iter().try_for_each(|number| {
+            let answer = world.call(client.clone(), 0, world.put(number));
+            let is_served = world.wait("a write", &answer)?.is_ok();
+            world.expect(is_served, "a shard serves without the directory")
+        })
+    })
+}
+
+/// The two lost replicas of a range are a majority, and could still serve. So its deletion ends
+/// only once they have returned.
+pub fn deletion_waits_for_a_range_without_a_quorum() -> Result<(), String> {
+    run(&|world, _| {
+        let client = world.client_of_reported_cluster()?;
+        [B, C].into_iter().for_each(|host| world.keep_down(host));
+        world.has_agents = true;
+        world.model.set(0, Existence::Unknown);
+        let deleted = world.begin(OUTSIDE, async move { client.delete(SHARDS[0]).await });
+        world.run_for(20 * SECOND_US)?;
+        world.expect(deleted.borrow().is_none(), "a deletion waits for a lost majority")?;
+        [B, C].into_iter().for_each(|host| world.bring_up(host));
+        let is_deleted = world.wait("the deletion", &deleted)? == Ok(true);
+        world.model.set(0, Existence::Absent);
+        world.expect(is_deleted, "the deletion ends")
+    })
+}
+
 impl World {
+    /// Lets all hosts report, but not yet carry out a plan. Returns a client that reaches only `F`.
+    fn client_of_reported_cluster(&mut self) -> Result<Client<Observed>, Stopped> {
+        self.has_agents = true;
+        self.run_for(SECOND_US / 2)?;
+        self.has_agents = false;
+        Ok(Client::on(self.runtime_beside(F, false), [F.to_string()]))
+    }
+
     fn restart_with(&mut self, hosts: &[NodeId], version: u16) -> Result<(), Stopped> {
         for host in hosts {
             self.install(*host, version);

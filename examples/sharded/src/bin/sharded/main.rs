@@ -1,7 +1,5 @@
 //! A range-sharded key-value store on Jangada. `README.md` is its guide.
 
-mod admin;
-mod client;
 mod demo;
 mod http;
 mod serve;
@@ -11,6 +9,9 @@ use std::process::ExitCode;
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 
+/// The one shard that holds all keys.
+const SHARD: &str = "store";
+
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// A key-value store whose ranges of keys split and move between hosts.
@@ -18,7 +19,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 #[command(name = "sharded", version)]
 enum Command {
     /// Runs one host.
-    Serve(serve::Arguments),
+    Serve(Box<serve::Arguments>),
     /// Runs a cluster under load, adds and kills hosts, and checks the history.
     Demo(demo::Arguments),
 }
@@ -26,7 +27,7 @@ enum Command {
 #[tokio::main]
 async fn main() -> ExitCode {
     let result = match Command::parse() {
-        Command::Serve(arguments) => serve::run(arguments).await,
+        Command::Serve(arguments) => serve::run(*arguments).await,
         Command::Demo(arguments) => demo::run(arguments).await,
     };
     let Err(error) = result else { return ExitCode::SUCCESS };

@@ -1,25 +1,15 @@
-//! Starts a host: its node, its agent and its HTTP interface.
+//! Starts a host with its HTTP interface.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use jangada::{Config, Durable, GroupId, Node, NodeId};
-use jangada_sharded::agent::Agent;
-use jangada_sharded::balancer::Settings;
-use jangada_sharded::directory::Directory;
-use jangada_sharded::disk::DiskRange;
-use jangada_sharded::router::Router;
+use jangada::{Config, NodeId};
+use jangada_sharded::Store;
+use jangada_shards::{HostBuilder, Settings};
 use tokio::net::TcpListener;
 
-use crate::http::Api;
-use crate::{Failure, interrupted};
-
-/// The time between two ticks of the agent. It adds about twice to the pause of a split.
-const TICK: Duration = Duration::from_millis(10);
-
-/// The file in the data directory that holds a recent copy of the directory.
-const SAVED_DIRECTORY: &str = "directory.json";
+use crate::{Failure, SHARD, http, interrupted};
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -29,9 +19,15 @@ pub(crate) struct Arguments {
     /// Where this host keeps its log and its ranges.
     #[arg(long)]
     data_dir: PathBuf,
-    /// The host:port at which clients reach this host.
+    /// The host:port for typed clients, and for requests from other hosts.
     #[arg(long)]
-    http: String,
+    address: String,
+    /// The host:port for HTTP.
+    #[arg(long)]
+    http: Option<String>,
+    /// The rack or data centre. A range's replicas go to different zones.
+    #[arg(long)]
+    zone: Option<String>,
     /// The founders of the cluster, as ID=host:port for their peers.
     #[arg(long, value_delimiter = ',', value_parser = founder, required_unless_present = "join")]
     founders: Vec<(NodeId, String)>,
@@ -85,61 +81,27 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
         pause_rounds: arguments.pause_rounds,
         ..Settings::default()
     };
-    let (address, saved) = (arguments.http, arguments.data_dir.join(SAVED_DIRECTORY));
-
-    // The balancer places leaders by their load, which the library would undo to even their number.
-    let config = Config::builder(NodeId(arguments.id), arguments.data_dir).balance_leaders(false);
-    let config = match arguments.peer.zip(arguments.join) {
-        Some((own, other)) => config.address(own).join(other),
-        None => config.members(arguments.founders),
+    let peers = Config::builder(NodeId(arguments.id), arguments.data_dir);
+    let peers = match arguments.peer.zip(arguments.join) {
+        Some((own, other)) => peers.address(own).join(other),
+        None => peers.members(arguments.founders),
     };
-    let open = |_: GroupId, directory: &Path| Durable::new(directory, DiskRange::open);
     tracing::info!("starting; a new host waits for the other founders, or until it is added");
-    let (node, groups) =
-        Node::start_with_groups(config.build()?, Directory::default(), open).await?;
-    let listener = TcpListener::bind(&address).await;
-    let listener = listener.map_err(|error| format!("cannot listen at {address}: {error}"))?;
-    tracing::info!(address, "serving clients");
-
-    let root = node.handle().clone();
-    let (send_api, api) = tokio::sync::oneshot::channel();
-    let agent = move || {
-        let mut agent = Agent::new(root.clone(), groups.clone(), address, settings);
-        let _ = send_api.send(Api { root: root.clone(), groups, router: agent.router().clone() });
-        let began = Instant::now();
-        while !root.is_stopped() {
-            agent.tick(began.elapsed());
-            std::thread::sleep(TICK);
+    let host = HostBuilder::new(peers, arguments.address).zone(arguments.zone.unwrap_or_default());
+    let host = Arc::new(host.settings(settings).start_durable(Store::open).await?);
+    let client = host.client();
+    tokio::spawn(async move {
+        while let Err(error) = client.create(SHARD).await {
+            tracing::warn!(%error, "cannot make sure that the store exists");
         }
-    };
-    let agent = tokio::task::spawn_blocking(agent);
-    let api = api.await?;
-    tokio::spawn(keep_directory(api.router.clone(), saved, settings.round));
-    tokio::spawn(api.serve(listener));
-
-    tokio::select! {
-        signal = interrupted() => signal?,
-        // The agent ends when the node has stopped by itself, unless it has panicked.
-        ended = agent => {
-            ended?;
-            return Err(node.stopped().await.into());
-        }
+    });
+    if let Some(address) = arguments.http {
+        let listener = TcpListener::bind(&address).await;
+        let listener = listener.map_err(|error| format!("cannot listen at {address}: {error}"))?;
+        tokio::spawn(http::serve(host.clone(), listener));
     }
-    Ok(node.stop().await?)
-}
-
-/// Gives the router the copy of the directory that the last run has saved, and saves a new one in
-/// each round. The copy is only a hint, so it is not synced, and a damaged one is ignored.
-async fn keep_directory(router: Router<DiskRange>, path: PathBuf, round: Duration) {
-    let saved = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-    router.learn_directory(Arc::new(saved.unwrap_or_default()));
-    let staged = path.with_extension("new");
-    loop {
-        tokio::time::sleep(round).await;
-        let bytes = serde_json::to_vec(&*router.directory()).expect("a directory is valid JSON");
-        let save = || std::fs::write(&staged, bytes).and_then(|()| std::fs::rename(&staged, &path));
-        if let Err(error) = tokio::task::block_in_place(save) {
-            tracing::debug!(%error, "cannot save the copy of the directory");
-        }
+    tokio::select! {
+        signal = interrupted() => Ok(signal?),
+        exit = host.stopped() => Err(exit.into()),
     }
 }

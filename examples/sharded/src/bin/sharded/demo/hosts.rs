@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::TcpListener;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use jangada_sharded::directory::HostId;
 use tempfile::TempDir;
 
 use crate::Failure;
+
+pub(super) type HostId = u64;
 
 /// The hosts that found the cluster.
 pub(super) const FOUNDERS: [HostId; 3] = [1, 2, 3];
@@ -32,33 +34,34 @@ const LOG_LINES: usize = 20;
 pub(super) struct Hosts {
     running: BTreeMap<HostId, Child>,
     addresses: BTreeMap<HostId, Addresses>,
-    folder: TempDir,
+    program: PathBuf,
+    pub(super) folder: TempDir,
 }
 
 struct Addresses {
-    http: String,
+    client: String,
     peer: String,
 }
 
 impl Hosts {
-    pub(super) fn new() -> Result<Hosts, Failure> {
+    pub(super) fn new(program: PathBuf) -> Result<Hosts, Failure> {
         let first = fastrand::Rng::with_seed(std::process::id().into()).u16(PORTS);
         let all =
             (first..PORTS.end).chain(PORTS.start..first).map(|port| format!("127.0.0.1:{port}"));
         let mut free = all.filter(|address| TcpListener::bind(address).is_ok());
         let mut addresses = BTreeMap::new();
         for id in FOUNDERS.into_iter().chain(LATER) {
-            let (http, peer) = free.next().zip(free.next()).ok_or("there is no free port")?;
-            addresses.insert(id, Addresses { http, peer });
+            let (client, peer) = free.next().zip(free.next()).ok_or("there is no free port")?;
+            addresses.insert(id, Addresses { client, peer });
         }
         let folder = tempfile::Builder::new().prefix("sharded-").tempdir()?;
-        Ok(Hosts { running: BTreeMap::new(), addresses, folder })
+        Ok(Hosts { running: BTreeMap::new(), addresses, program, folder })
     }
 
     pub(super) fn start(&mut self, id: HostId) -> Result<(), Failure> {
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = Command::new(&self.program);
         command.args(["serve", "--exit-with-input", "--id", &id.to_string()]);
-        command.args(["--http", self.http(id)]).args(SETTINGS.split(' '));
+        command.args(["--address", self.client(id)]).args(SETTINGS.split(' '));
         command.arg("--data-dir").arg(self.folder.path().join(id.to_string()));
         if FOUNDERS.contains(&id) {
             let founders = FOUNDERS.map(|id| format!("{id}={}", self.peer(id)));
@@ -90,8 +93,19 @@ impl Hosts {
         Ok(self.running.keys().copied().collect())
     }
 
-    pub(super) fn http(&self, id: HostId) -> &str {
-        &self.addresses[&id].http
+    /// The processor time of each running host in clock ticks, where `/proc` tells it.
+    pub(super) fn cpu_ticks(&self) -> BTreeMap<HostId, f64> {
+        let ticks = |child: &Child| {
+            let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).ok()?;
+            // The fields utime and stime of proc(5).
+            let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
+            times.map(|time| time.parse::<f64>().ok()).sum::<Option<f64>>()
+        };
+        self.running.iter().map(|(id, child)| (*id, ticks(child).unwrap_or(0.0))).collect()
+    }
+
+    pub(super) fn client(&self, id: HostId) -> &str {
+        &self.addresses[&id].client
     }
 
     pub(super) fn peer(&self, id: HostId) -> &str {

@@ -10,18 +10,14 @@ mod load;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use jangada_sharded::directory::HostId;
-use jangada_sharded::range::{Page, Span};
+use jangada::NodeId;
+use jangada_sharded::{Scan, Store, scan};
+use jangada_shards::{Client, Health, Span};
 use jangada_sim::history::History;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
 
-use crate::admin::Status;
-use crate::client::Client;
-use crate::http::Call;
-use crate::{Failure, interrupted};
-use hosts::{FOUNDERS, Hosts, LATER};
+use crate::{Failure, SHARD, interrupted};
+use hosts::{FOUNDERS, HostId, Hosts, LATER};
 use load::Load;
 
 /// The number of phases, which share the time equally.
@@ -81,8 +77,8 @@ struct Phase {
 #[derive(Clone)]
 struct Sample {
     at: Instant,
-    status: Status,
-    cpu_seconds: BTreeMap<HostId, f64>,
+    health: Health,
+    cpu_ticks: BTreeMap<HostId, f64>,
     succeeded: u64,
 }
 
@@ -92,13 +88,15 @@ impl Sample {
     }
 
     fn cpu_percent(&self, earlier: &Sample) -> BTreeMap<HostId, f64> {
-        let since = |id| earlier.cpu_seconds.get(id).unwrap_or(&0.0);
-        percentages(self.cpu_seconds.iter().map(|(id, total)| (*id, total - since(id))).collect())
+        let since = |id| earlier.cpu_ticks.get(id).unwrap_or(&0.0);
+        percentages(self.cpu_ticks.iter().map(|(id, total)| (*id, total - since(id))).collect())
     }
 
     fn load_percent(&self) -> BTreeMap<HostId, f64> {
-        let hosts = self.status.hosts.iter();
-        percentages(hosts.filter_map(|host| Some((host.id, host.load? as f64))).collect())
+        let hosts = self.health.hosts.iter();
+        percentages(
+            hosts.filter(|host| host.is_up).map(|host| (host.id.0, host.load as f64)).collect(),
+        )
     }
 }
 
@@ -111,7 +109,7 @@ fn percentages(mut parts: BTreeMap<HostId, f64>) -> BTreeMap<HostId, f64> {
 struct Demo {
     load: Load,
     hosts: Hosts,
-    client: Client,
+    client: Client<Store>,
     output: Output,
     phase_time: Duration,
     began: Instant,
@@ -121,10 +119,11 @@ struct Demo {
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
+    let hosts = Hosts::new(std::env::current_exe()?)?;
     let mut demo = Demo {
         load: Load::new(),
-        hosts: Hosts::new()?,
-        client: Client::default(),
+        client: Client::new(FOUNDERS.map(|id| hosts.client(id))).with_timeout(PATIENCE),
+        hosts,
         output: arguments.output,
         phase_time: Duration::from_secs(arguments.seconds) / PHASES,
         began: Instant::now(),
@@ -152,9 +151,8 @@ impl Demo {
         for id in FOUNDERS {
             self.hosts.start(id)?;
         }
-        self.wait_for("a first range", |status| !status.ranges.is_empty()).await?;
-        self.spread_clients()?;
-        self.load.start();
+        self.client.create(SHARD).await?;
+        self.load.start(&self.client);
         (self.began, self.printed) = (Instant::now(), None);
         self.say("For each host: replicas/leaders, per cent of all load, per cent of all CPU.\n");
         let hosts = FOUNDERS.iter().chain(&LATER).map(|id| format!("       host {id}"));
@@ -162,33 +160,29 @@ impl Demo {
 
         self.say("-- Three hosts begin with one range, which splits.");
         let hot = self.load.hot_keys();
-        self.phase("three hosts", |status| is_spread(status, &hot)).await?;
+        self.phase("three hosts", |health| is_spread(health, &hot)).await?;
 
         self.say("-- Hosts 4 and 5 join.");
         for id in LATER {
-            let call = Call::AddHost { id, peer: self.hosts.peer(id).to_owned(), votes: None };
-            self.call::<Value>(&call).await?;
+            self.client.add_host(NodeId(id), self.hosts.peer(id)).await?;
             self.hosts.start(id)?;
         }
         let is_used =
-            |status: &Status, id| status.ranges.iter().any(|range| range.hosts.contains(&id));
-        self.phase("five hosts", |status| LATER.iter().all(|id| is_used(status, *id))).await?;
-        self.spread_clients()?;
+            |health: &Health, id| health.ranges().any(|range| range.hosts().contains(&NodeId(id)));
+        self.phase("five hosts", |health| LATER.iter().all(|id| is_used(health, *id))).await?;
 
         self.say("-- Other keys become hot.");
         self.load.move_hot_keys();
         let hot = self.load.hot_keys();
-        let last = self.phase("other hot keys", |status| is_spread(status, &hot)).await?;
+        let last = self.phase("other hot keys", |health| is_spread(health, &hot)).await?;
 
         // A founder also votes in the root group, so its loss is the harder one.
-        let founders = last.hosts.iter().filter(|host| FOUNDERS.contains(&host.id));
+        let founders = last.hosts.iter().filter(|host| FOUNDERS.contains(&host.id.0));
         let victim = founders.max_by_key(|host| host.leaders).ok_or("no founder reports")?.id;
         self.say(&format!("-- Host {victim} is killed, and its replicas are replaced."));
-        self.hosts.kill(victim);
-        self.spread_clients()?;
-        let is_whole = |hosts: &[HostId]| hosts.len() == 3 && !hosts.contains(&victim);
-        let is_repaired =
-            |status: &Status| status.ranges.iter().all(|range| is_whole(&range.hosts));
+        self.hosts.kill(victim.0);
+        let is_whole = |hosts: &[NodeId]| hosts.len() == 3 && !hosts.contains(&victim);
+        let is_repaired = |health: &Health| health.ranges().all(|range| is_whole(&range.hosts()));
         self.phase("one host killed", is_repaired).await?;
 
         self.load.stop().await?;
@@ -206,19 +200,12 @@ impl Demo {
         })
     }
 
-    /// Gives the clients the addresses of the running hosts, as a load balancer would.
-    fn spread_clients(&mut self) -> Result<(), Failure> {
-        let running = self.hosts.running()?.into_iter();
-        self.load.record().addresses = running.map(|id| self.hosts.http(id).to_owned()).collect();
-        Ok(())
-    }
-
-    /// Waits for `goal`, measures the last quarter of the phase, and returns the status at its end.
+    /// Waits for `goal`, measures the last quarter of the phase, and returns the health at its end.
     async fn phase(
         &mut self,
         name: &'static str,
-        goal: impl Fn(&Status) -> bool,
-    ) -> Result<Status, Failure> {
+        goal: impl Fn(&Health) -> bool,
+    ) -> Result<Health, Failure> {
         let settled_at = Instant::now() + self.phase_time * 3 / 4;
         self.wait_for(name, goal).await?;
         let first = self.watch_until(settled_at).await?;
@@ -227,29 +214,28 @@ impl Demo {
         let deviation = |share: &f64| (share * loads.len() as f64 - 100.0).abs();
         self.phases.push(Phase {
             name,
-            hosts: last.cpu_seconds.len(),
-            ranges: last.status.ranges.len(),
+            hosts: last.cpu_ticks.len(),
+            ranges: last.health.ranges().count(),
             requests_per_second: last.requests_per_second(&first),
             load_deviation_percent: loads.values().map(deviation).fold(0.0, f64::max),
             busiest_cpu_percent: last.cpu_percent(&first).into_values().fold(0.0, f64::max),
         });
-        Ok(last.status)
+        Ok(last.health)
     }
 
     async fn wait_for(
         &mut self,
         name: &str,
-        goal: impl Fn(&Status) -> bool,
+        goal: impl Fn(&Health) -> bool,
     ) -> Result<(), Failure> {
         let deadline = Instant::now() + PATIENCE;
         loop {
-            let status = self.sample().await?.status;
-            if goal(&status) {
+            let health = self.sample().await?.health;
+            if goal(&health) {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                let status = serde_json::to_string(&status)?;
-                return Err(format!("the cluster is stuck at \"{name}\": {status}").into());
+                return Err(format!("the cluster is stuck at \"{name}\": {health}").into());
             }
         }
     }
@@ -263,17 +249,13 @@ impl Demo {
         }
     }
 
-    /// Waits a moment, asks every host for its status, and adds a line to the table if one is due.
+    /// Waits a moment, asks for the health, and adds a line to the table if one is due.
     async fn sample(&mut self) -> Result<Sample, Failure> {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        let (mut cpu_seconds, mut first) = (BTreeMap::new(), None);
-        for id in self.hosts.running()? {
-            let status: Status = self.call_host(id, &Call::Status {}).await?;
-            cpu_seconds.insert(id, status.cpu_seconds);
-            first.get_or_insert(status);
-        }
-        let (status, succeeded) = (first.ok_or("no host runs")?, self.load.record().succeeded);
-        let sample = Sample { at: Instant::now(), status, cpu_seconds, succeeded };
+        self.hosts.running()?;
+        let health = self.client.health().await?;
+        let (cpu_ticks, succeeded) = (self.hosts.cpu_ticks(), self.load.record().succeeded);
+        let sample = Sample { at: Instant::now(), health, cpu_ticks, succeeded };
         match &self.printed {
             Some(printed) if sample.at - printed.at < LINE_INTERVAL => return Ok(sample),
             Some(printed) if succeeded > 0 => {
@@ -288,34 +270,13 @@ impl Demo {
     /// Reads all keys, page by page.
     async fn scan(&mut self) -> Result<Vec<(String, String)>, Failure> {
         let (mut rows, mut start) = (Vec::new(), Some(String::new()));
-        while start.is_some() {
-            let page: Page = self.call(&Call::Scan { start, end: None, limit: None }).await?;
+        while let Some(first) = start {
+            let page =
+                scan(&self.client, SHARD, Scan { start: first, end: None, limit: 1000 }).await?;
             rows.extend(page.rows);
             start = page.next;
         }
         Ok(rows)
-    }
-
-    async fn call<T: DeserializeOwned>(&mut self, call: &Call) -> Result<T, Failure> {
-        let id = *self.hosts.running()?.first().ok_or("no host runs")?;
-        self.call_host(id, call).await
-    }
-
-    /// Repeats a call until it succeeds, since the host may still be starting.
-    async fn call_host<T: DeserializeOwned>(
-        &mut self,
-        id: HostId,
-        call: &Call,
-    ) -> Result<T, Failure> {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            match self.client.call(&mut self.hosts.http(id).to_owned(), call).await {
-                Ok(response) => return Ok(response),
-                Err(error) if Instant::now() > deadline => return Err(error.into()),
-                Err(_) => self.hosts.running()?,
-            };
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
-        }
     }
 
     fn say(&self, text: &str) {
@@ -325,18 +286,18 @@ impl Demo {
     }
 }
 
-fn is_spread(status: &Status, hot: &Span) -> bool {
-    status.ranges.iter().filter(|range| !range.span.intersect(hot).is_empty()).count() >= HOT_RANGES
+fn is_spread(health: &Health, hot: &Span) -> bool {
+    health.ranges().filter(|range| !range.span.intersect(hot).is_empty()).count() >= HOT_RANGES
 }
 
 /// A line of the table, for the time since `earlier`.
 fn line(sample: &Sample, earlier: &Sample, elapsed: Duration) -> String {
     let (loads, cpu) = (sample.load_percent(), sample.cpu_percent(earlier));
-    let (rate, ranges) = (sample.requests_per_second(earlier), sample.status.ranges.len());
+    let (rate, ranges) = (sample.requests_per_second(earlier), sample.health.ranges().count());
     let mut line = format!("{:>3}{rate:>6.0}{ranges:>5}", elapsed.as_secs());
-    for host in &sample.status.hosts {
+    for host in &sample.health.hosts {
         let share = |shares: &BTreeMap<HostId, f64>| {
-            shares.get(&host.id).map_or("-".to_owned(), |share| format!("{share:.0}"))
+            shares.get(&host.id.0).map_or("-".to_owned(), |share| format!("{share:.0}"))
         };
         let (load, cpu) = (share(&loads), share(&cpu));
         line += &format!("{:>4}/{:<2}{load:>3}{cpu:>3}", host.replicas, host.leaders);

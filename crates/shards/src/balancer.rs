@@ -2,15 +2,16 @@
 //!
 //! A balancer that pursues two goals can undo for one what it did for the other, and then never
 //! comes to rest. So there is only one measure, a host's *load*, and every move takes some of it
-//! from a host above the mean to one that stays clearly below the first. Each move thus lowers the
+//! from one host to another one that stays clearly below the first. Each move thus lowers the
 //! sum of the squared loads, and only a real change of the requests can call for the way back.
+//! Zones come before load: no move crowds more of a range's replicas into one zone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use jangada::GroupId;
+use jangada::{GroupId, NodeId};
 
-use super::directory::{Action, Directory, Entry, HostId};
+use crate::directory::{Action, Directory, Entry};
 
 /// What a replica, and again its leadership, adds to a host's load without any request. It makes
 /// idle ranges spread too, and with them the data.
@@ -20,26 +21,28 @@ const IDLE_LOAD: u64 = 1;
 /// are enough to even out the hosts.
 const RANGES_PER_HOST_MIN: u64 = 4;
 
-/// The limits and times of the balancer and the agents. All hosts should have the same.
+/// How shards are placed and split. All hosts should have the same settings, which may change at
+/// any restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Settings {
-    /// The length of a round, in which each host reports once and the balancer plans once.
+    /// The length of a round, in which each host reports and the balancer plans: from 10 ms to a
+    /// minute. By default a second.
     pub round: Duration,
-    /// The number of replicas of each range.
+    /// The number of replicas of each range, from 1 to 9. By default 3.
     pub replicas: usize,
-    /// A range with more bytes of keys and values is split.
+    /// A range with more [bytes](crate::Splittable::bytes) is split. By default 64 MiB.
     pub range_bytes_max: u64,
-    /// A range with more requests in a second may be split.
+    /// A range with more requests in a second may be split. By default 500.
     pub range_requests_max: u64,
-    /// How far the load of a host may be from the mean before anything moves, in per cent.
+    /// How far the load of a host may be from the mean before anything moves. By default 10 %.
     pub threshold_percent: u64,
-    /// After this many rounds without a report, the replicas of a host are replaced.
+    /// After this many rounds without a report, the replicas of a host are replaced. At least 4,
+    /// and by default 60.
     pub down_after_rounds: u64,
-    /// For this many rounds after an action, a range is neither split nor moved for its load.
+    /// For this many rounds after an action, a range is neither split nor moved for its load. By
+    /// default 30.
     pub pause_rounds: u64,
-    /// After this many rounds, an action that has not finished is given up.
-    pub timeout_rounds: u32,
-    /// Limits the actions in progress: this many for each host of the cluster.
+    /// Limits the splits and moves in progress: this many for each host. By default 4.
     pub actions_per_host: usize,
 }
 
@@ -53,17 +56,63 @@ impl Default for Settings {
             threshold_percent: 10,
             down_after_rounds: 60,
             pause_rounds: 30,
-            timeout_rounds: 120,
-            actions_per_host: 2,
+            actions_per_host: 4,
         }
     }
+}
+
+impl Settings {
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
+        let rounds = Duration::from_millis(10)..=Duration::from_secs(60);
+        let rules = [
+            (rounds.contains(&self.round), "`round` must be from 10 ms to a minute"),
+            ((1..=9).contains(&self.replicas), "`replicas` must be from 1 to 9"),
+            (self.threshold_percent <= 1000, "`threshold_percent` must be at most 1,000"),
+            (self.down_after_rounds >= 4, "`down_after_rounds` must be at least 4"),
+            ((1..=1000).contains(&self.actions_per_host), "`actions_per_host` must be 1 to 1,000"),
+        ];
+        rules.into_iter().try_for_each(|(holds, rule)| if holds { Ok(()) } else { Err(rule) })
+    }
+}
+
+/// Chooses up to `count` of the `usable` hosts for a new range, its leader first.
+///
+/// Many ranges may be created before the next report, and all would choose the same least loaded
+/// hosts. So the choice is by a hash of the group, and the balancer corrects it later.
+pub(crate) fn first_hosts(
+    directory: &Directory,
+    group: GroupId,
+    mut usable: Vec<NodeId>,
+    count: usize,
+) -> Vec<NodeId> {
+    usable.sort_by_key(|host| jangada::digest(&(group, host)));
+    let mut hosts = Vec::new();
+    while hosts.len() < count
+        && let Some(&best) = usable.iter().min_by_key(|host| crowding(directory, &hosts, **host))
+    {
+        usable.retain(|host| *host != best);
+        hosts.push(best);
+    }
+    hosts
+}
+
+/// How many others among `hosts` are in the zone of `host`.
+pub(crate) fn crowding(directory: &Directory, hosts: &[NodeId], host: NodeId) -> usize {
+    let zone = |host: NodeId| directory.report_of(host).map(|report| &report.zone);
+    hosts.iter().filter(|other| **other != host && zone(**other) == zone(host)).count()
+}
+
+fn without(hosts: &[NodeId], host: NodeId) -> Vec<NodeId> {
+    hosts.iter().copied().filter(|other| *other != host).collect()
 }
 
 /// Returns the actions to begin in this round, at most one for each range. In this order, it
 /// replaces lost replicas, splits ranges, transfers leadership and moves replicas.
 pub fn plan(directory: &Directory, settings: &Settings) -> Vec<(GroupId, Action)> {
     let mut planner = Planner { directory, settings, loads: loads(directory), actions: Vec::new() };
-    let reported = directory.ranges.values().filter(|entry| directory.is_recent(entry.reported_in));
+    let reported = directory.ranges.values().filter(|Entry { range, .. }| {
+        directory.is_led(range) && !directory.is_deleting(&range.header)
+    });
     let (mut free, busy): (Vec<&Entry>, Vec<_>) =
         reported.partition(|entry| entry.action.is_none());
     let room = (settings.actions_per_host * planner.loads.len()).saturating_sub(busy.len());
@@ -84,11 +133,13 @@ pub fn plan(directory: &Directory, settings: &Settings) -> Vec<(GroupId, Action)
     planner.actions
 }
 
-/// The load of each host that reports: the requests that it serves and the writes that it applies
-/// in a second. Actions in progress count as done, or the same gap would be closed several times.
-pub fn loads(directory: &Directory) -> BTreeMap<HostId, u64> {
-    let hosts = directory.hosts.iter().filter(|(_, host)| directory.is_recent(host.reported_in));
-    let mut loads: BTreeMap<HostId, u64> = hosts.map(|(id, _)| (*id, 0)).collect();
+/// The load of each host that reports and is not draining: the requests that it serves and the
+/// writes that it applies in a second. Actions in progress count as done, or the same gap would be
+/// closed several times.
+fn loads(directory: &Directory) -> BTreeMap<NodeId, u64> {
+    let hosts = directory.hosts.keys().copied();
+    let hosts = hosts.filter(|host| !directory.is_silent(*host) && !directory.is_draining(*host));
+    let mut loads: BTreeMap<NodeId, u64> = hosts.map(|host| (host, 0)).collect();
     for entry in directory.ranges.values() {
         for (host, share) in shares(entry, entry.action.as_ref()) {
             loads.entry(host).and_modify(|load| *load += share);
@@ -106,7 +157,7 @@ fn leadership_load(entry: &Entry) -> u64 {
 }
 
 /// What a range adds to the load of each of its hosts, once `action` is done.
-fn shares(entry: &Entry, action: Option<&Action>) -> Vec<(HostId, u64)> {
+pub(crate) fn shares(entry: &Entry, action: Option<&Action>) -> Vec<(NodeId, u64)> {
     let (hosts, leader) = match action {
         Some(Action::Place { hosts, leader }) => (hosts, *leader),
         Some(Action::Split { .. }) | None => (&entry.range.hosts, entry.range.leader),
@@ -120,7 +171,7 @@ struct Planner<'a> {
     directory: &'a Directory,
     settings: &'a Settings,
     /// The loads once all actions are done, including those of this round.
-    loads: BTreeMap<HostId, u64>,
+    loads: BTreeMap<NodeId, u64>,
     actions: Vec<(GroupId, Action)>,
 }
 
@@ -135,30 +186,46 @@ impl Planner<'_> {
         self.actions.push((entry.range.group, action));
     }
 
-    /// Replaces a lost replica, corrects the number of replicas, or withdraws an abandoned move.
+    /// Replaces a replica that is lost, must leave its host or crowds a zone, corrects the number
+    /// of replicas, or withdraws an abandoned move.
     ///
     /// Without a spare host, a failed replica is dropped, and a later round gives its host a new
     /// one. A host that is down keeps its replica then, because it may return with its data.
     fn repair(&self, entry: &Entry) -> Option<Action> {
-        let range = &entry.range;
-        let mut hosts = range.hosts.clone();
-        let spares = self.targets().filter(|(host, _)| !hosts.contains(host));
-        let spare = spares.min_by_key(|(_, load)| *load).map(|(host, _)| host);
-        let failed = hosts.iter().position(|host| self.directory.has_failed(*host, range.group));
-        let lost = failed.or(hosts.iter().position(|host| self.is_down(*host)));
-        if hosts.len() > self.settings.replicas {
-            hosts.remove(lost.or(hosts.iter().position(|host| *host != range.leader))?);
-        } else if let (Some(lost), Some(spare)) = (lost, spare) {
-            hosts[lost] = spare;
-        } else if let Some(failed) = failed {
-            hosts.remove(failed);
-        } else if hosts.len() < self.settings.replicas {
-            hosts.extend(spare);
+        let (directory, range) = (self.directory, &entry.range);
+        let has_failed = |host| {
+            directory.report_of(host).is_some_and(|report| report.failed.contains(&range.group))
+        };
+        let rank = |host: NodeId| {
+            let need = [has_failed(host), self.is_down(host), directory.is_draining(host)];
+            (need, crowding(directory, &range.hosts, host), host != range.leader)
+        };
+        let worst = *range.hosts.iter().max_by_key(|host| rank(**host))?;
+        let (need, crowded, _) = rank(worst);
+        let must_leave = need.contains(&true);
+        let spare_for = |hosts: &[NodeId]| {
+            let spares = self.targets().filter(|(host, _)| !range.hosts.contains(host));
+            let spares = spares.map(|(host, load)| (crowding(directory, hosts, host), load, host));
+            // A host that cannot take replicas has the lowest load, and would be chosen for ever.
+            spares.min_by_key(|spare| {
+                (entry.avoided == Some(spare.2) && self.is_paused(entry), *spare)
+            })
+        };
+        let mut hosts = without(&range.hosts, worst);
+        match spare_for(&hosts) {
+            _ if hosts.len() >= self.settings.replicas => {}
+            Some((then, _, spare)) if must_leave || then < crowded => hosts.push(spare),
+            None if has_failed(worst) => {}
+            _ => hosts.push(worst),
         }
         hosts.sort_unstable();
-        let is_needed = hosts != range.hosts || range.is_moving;
-        (is_needed && hosts.contains(&range.leader))
-            .then_some(Action::Place { hosts, leader: range.leader })
+        if hosts == range.hosts && hosts.len() < self.settings.replicas {
+            hosts.extend(spare_for(&hosts).map(|(.., spare)| spare));
+            hosts.sort_unstable();
+        }
+        let fitness = |host: &&NodeId| (**host == range.leader, self.loads.contains_key(host));
+        let leader = *hosts.iter().max_by_key(fitness)?;
+        (hosts != range.hosts || range.is_moving).then_some(Action::Place { hosts, leader })
     }
 
     /// Splits a range that is too large or too busy.
@@ -168,13 +235,13 @@ impl Planner<'_> {
             && replica_load(entry) + leadership_load(entry) > self.mean() / RANGES_PER_HOST_MIN;
         let key = entry.range.split_key.as_ref()?;
         (is_large || is_busy && !self.is_paused(entry))
-            .then(|| Action::Split { span: entry.range.span.clone(), key: key.clone() })
+            .then(|| Action::Split { span: entry.range.header.span.clone(), key: key.clone() })
     }
 
     /// Relieves the busiest host that can be relieved.
     fn rebalance<'e>(&self, free: &[&'e Entry]) -> Option<(&'e Entry, Action)> {
-        let mean = self.mean();
-        let mut sources: Vec<_> = self.loads.iter().filter(|(_, load)| **load > mean).collect();
+        // A new host can take replicas only within its zone, whose hosts may be below the mean.
+        let mut sources: Vec<_> = self.loads.iter().collect();
         sources.sort_by_key(|(_, load)| std::cmp::Reverse(**load));
         let mut best = sources.into_iter().filter_map(|(source, _)| self.best_move(*source, free));
         // A host whose best move is paused waits for it. Otherwise it would send away many idle
@@ -184,7 +251,7 @@ impl Planner<'_> {
 
     /// The move away from `source` that evens out the loads most. Any transfer of leadership is
     /// preferred to a move of a replica, because it copies no data.
-    fn best_move<'e>(&self, source: HostId, free: &[&'e Entry]) -> Option<(&'e Entry, Action)> {
+    fn best_move<'e>(&self, source: NodeId, free: &[&'e Entry]) -> Option<(&'e Entry, Action)> {
         let (mean, high) = (self.mean(), self.loads[&source]);
         let margin = mean * self.settings.threshold_percent / 100;
         let is_worthwhile = |low: u64| low < mean && (high > mean + margin || low + margin < mean);
@@ -196,13 +263,16 @@ impl Planner<'_> {
                     + u64::from(!is_transfer) * replica_load(entry);
                 // Without the margin, two hosts that differ by about one range would swap roles
                 // whenever the measurements wobble.
-                if moved > 0 && low + moved + margin < high {
+                if moved > 0
+                    && low + moved + margin < high
+                    && (is_transfer || self.keeps_zones(entry, source, target))
+                {
                     moves.push(((is_transfer, moved * (high - low - moved)), *entry, target));
                 }
             }
         }
         let ((is_transfer, _), entry, target) = moves.into_iter().max_by_key(|(rank, ..)| *rank)?;
-        let replace = |host: HostId| if host == source { target } else { host };
+        let replace = |host: NodeId| if host == source { target } else { host };
         let mut hosts = entry.range.hosts.clone();
         if !is_transfer {
             hosts = hosts.into_iter().map(replace).collect();
@@ -211,15 +281,19 @@ impl Planner<'_> {
         Some((entry, Action::Place { hosts, leader: replace(entry.range.leader) }))
     }
 
-    /// The hosts that may receive a replica or a leadership, with their loads.
-    fn targets(&self) -> impl Iterator<Item = (HostId, u64)> {
-        let hosts = self.loads.iter().map(|(host, load)| (*host, *load));
-        hosts.filter(|(host, _)| !self.directory.hosts[host].is_full)
+    fn keeps_zones(&self, entry: &Entry, source: NodeId, target: NodeId) -> bool {
+        let others = without(&entry.range.hosts, source);
+        crowding(self.directory, &others, target) <= crowding(self.directory, &others, source)
     }
 
-    fn is_down(&self, host: HostId) -> bool {
-        let reported_in = self.directory.hosts.get(&host).map_or(0, |host| host.reported_in);
-        self.directory.round - reported_in >= self.settings.down_after_rounds
+    /// The hosts that may receive a replica or a leadership, with their loads.
+    fn targets(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        let hosts = self.loads.iter().map(|(host, load)| (*host, *load));
+        hosts.filter(|(host, _)| !self.directory.hosts[host].report.is_full)
+    }
+
+    fn is_down(&self, host: NodeId) -> bool {
+        self.directory.silent_rounds(host) >= self.settings.down_after_rounds
     }
 
     fn is_paused(&self, entry: &Entry) -> bool {
@@ -230,3 +304,7 @@ impl Planner<'_> {
         self.loads.values().sum::<u64>() / self.loads.len().max(1) as u64
     }
 }
+
+#[cfg(test)]
+#[path = "balancer_tests.rs"]
+mod tests;

@@ -4,12 +4,12 @@ mutants:
 - name: balancer_overshoots
   bug: The balancer moves a load that is larger than the gap, and later moves it back
   seen: "CockroachDB #104292, PR 72296"
-  find: "cargo test-lab --test program balancer::"
+  find: "cargo test --package jangada-shards --lib balancer::"
   prints: a_range_does_not_move_back_and_forth_when_its_load_wobbles ... FAILED
   edits:
-  - file: examples/sharded/src/balancer.rs
+  - file: crates/shards/src/balancer.rs
     before: low + moved + margin < high
     after: low < high
-  - file: examples/sharded/src/balancer.rs
+  - file: crates/shards/src/balancer.rs
     before: moved * (high - low - moved)
     after: moved

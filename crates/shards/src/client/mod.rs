@@ -1,0 +1,241 @@
+//! The client, in the application's own types.
+
+mod attempts;
+mod creation;
+mod ranges;
+
+use std::io::{Read, Seek, Write};
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jangada::{GroupId, NodeId};
+use serde::de::DeserializeOwned;
+
+use crate::error::Error;
+use crate::health::Health;
+use crate::key::Key;
+use crate::machine::{Layout, Shard};
+use crate::net::{Network, Tls};
+use crate::protocol::{
+    Blob, Call, Command, Contact, REQUEST_BYTES_MAX, Route, Served, check_name, checked_key,
+    key_of, unexpected,
+};
+use crate::runtime::Runtime;
+use attempts::{Attempts, Link};
+use creation::Source;
+use ranges::Routes;
+
+/// The default timeout, which covers several elections and the restart of a host.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Calls a sharded service from any process. Clones share their connections, routes and sessions,
+/// so make one client, and give a clone to each task.
+///
+/// Each call retries on other hosts until it succeeds or its [timeout](Client::with_timeout) ends.
+/// It fails with an [`Error`], which says whether anything may have changed. Dropping the future of
+/// a call leaves it in doubt.
+pub struct Client<S> {
+    routes: Arc<Routes>,
+    timeout: Duration,
+    machine: PhantomData<fn() -> S>,
+}
+
+impl<S: Shard> Client<S> {
+    /// A client of the hosts at these `host:port` addresses, without TLS. It connects when it is
+    /// first used. One address is enough, and may be that of a load balancer for TCP.
+    pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Client<S> {
+        Client::on(Arc::new(Network::new(None, None)), addresses)
+    }
+
+    /// As [`Client::new`], for hosts with TLS.
+    pub fn with_tls(addresses: impl IntoIterator<Item = impl Into<String>>, tls: Tls) -> Client<S> {
+        Client::on(Arc::new(Network::new(Some(tls), None)), addresses)
+    }
+
+    /// A client on a simulated clock and network.
+    pub fn on(
+        runtime: Arc<dyn Runtime>,
+        addresses: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Client<S> {
+        let link = Link::new(runtime, addresses.into_iter().map(Into::into).collect());
+        Client { routes: Arc::new(Routes::new(link)), timeout: TIMEOUT, machine: PhantomData }
+    }
+
+    /// A clone whose calls give up after this time. By default they do after 30 seconds. For a
+    /// backup or a restore, the time counts for each step of each range.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Client<S> {
+        Client { timeout, ..self.clone() }
+    }
+
+    /// Proposes a command to a shard, and returns its reply. The command was then applied exactly
+    /// once, whatever has moved, split or failed meanwhile. Calls that overlap may be applied in
+    /// any order.
+    ///
+    /// # Errors
+    /// After [`Error::InDoubt`] the command is applied once or not at all, and after
+    /// [`Error::ReplyLost`] it was applied. After any other error it never is.
+    pub async fn propose(&self, shard: &str, command: S::Command) -> Result<S::Reply, Error> {
+        let (key, command) = encode::<S>(command)?;
+        let reply = self.routes.propose(&mut self.attempts(), (shard, &key), &command).await?;
+        reply.decode().map_err(Error::with_doubt)
+    }
+
+    /// Queries a shard. The answer reflects every command that was acknowledged before this call.
+    pub async fn query(&self, shard: &str, query: S::Query) -> Result<S::Answer, Error> {
+        Ok(self.scan(shard, query).await?.0)
+    }
+
+    /// As [`Client::query`], for a query that reads on from its key. It sees only the range of that
+    /// key, so this also returns the first key of the next range, if there is one.
+    pub async fn scan(
+        &self,
+        shard: &str,
+        query: S::Query,
+    ) -> Result<(S::Answer, Option<Key>), Error> {
+        let key = checked_key(S::Layout::query_key(&query))?;
+        let query = Blob::encode(&query, REQUEST_BYTES_MAX)?;
+        let call = |route: &Route| Call::Query(route.group, query.clone());
+        match self.routes.read(&mut self.attempts(), (shard, &key), call).await?.0 {
+            Served::Answer(answer, next) => Ok((answer.decode()?, next)),
+            _ => Err(unexpected().without_doubt()),
+        }
+    }
+
+    /// Creates an empty shard, unless one has this name. Returns whether this call has created it.
+    /// It is safe to repeat, and the hosts remove whatever an unfinished call leaves behind.
+    pub async fn create(&self, shard: &str) -> Result<bool, Error> {
+        self.routes.create(&mut self.attempts(), shard, Source::Empty(None)).await
+    }
+
+    /// As [`Client::create`], but a new shard has applied `first` before anybody can see it. The
+    /// reply is dropped.
+    pub async fn create_with(&self, shard: &str, first: S::Command) -> Result<bool, Error> {
+        let source = Source::Empty(Some(encode::<S>(first)?.1));
+        self.routes.create(&mut self.attempts(), shard, source).await
+    }
+
+    /// Deletes a shard with its data, and returns whether there was one. Afterwards no client can
+    /// reach the shard, and its name is free. That takes about two rounds. It is safe to repeat,
+    /// and the hosts finish a deletion that has begun.
+    pub async fn delete(&self, shard: &str) -> Result<bool, Error> {
+        check_name(shard)?;
+        let Some(id) = self.get(Call::Find(shard.to_owned())).await? else { return Ok(false) };
+        self.manage(Call::Delete(shard.to_owned(), id)).await?;
+        self.routes.forget(shard);
+        Ok(true)
+    }
+
+    /// The names of all shards, in order.
+    pub async fn list(&self) -> Result<Vec<String>, Error> {
+        self.get(Call::List).await
+    }
+
+    /// Writes a backup of a shard, and returns its size in bytes. It holds every command that was
+    /// acknowledged before this call. Each range is copied at a moment of its own.
+    ///
+    /// The calling task writes to `to`, 1 MiB at a time. Sync a file afterwards.
+    pub async fn backup(
+        &self,
+        shard: &str,
+        mut to: impl Write + Seek + Send,
+    ) -> Result<u64, Error> {
+        self.routes.back_up(&mut self.attempts(), shard, &mut to).await
+    }
+
+    /// Creates a shard from a backup, under any name and in any cluster. The shard appears whole or
+    /// not at all.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the backup is damaged, or if a shard has this name.
+    pub async fn restore(
+        &self,
+        shard: &str,
+        mut from: impl Read + Seek + Send,
+    ) -> Result<(), Error> {
+        match self.routes.create(&mut self.attempts(), shard, Source::Backup(&mut from)).await? {
+            true => Ok(()),
+            false => Err(Error::Invalid(format!(
+                "the shard {shard:?} exists; restore under another name, or delete it first"
+            ))),
+        }
+    }
+
+    /// The state of all hosts and shards. It needs one host that answers, and no quorum.
+    pub async fn health(&self) -> Result<Health, Error> {
+        self.get(Call::Health).await
+    }
+
+    /// Admits a new host, which its peers reach at `peer_address`. Start the host with
+    /// [`join`](jangada::ConfigBuilder::join), before or after. It then gets its share of replicas.
+    pub async fn add_host(&self, host: NodeId, peer_address: &str) -> Result<(), Error> {
+        check_name(peer_address).map_err(|_| Error::invalid("write the address as host:port"))?;
+        self.manage(Call::AddHost(host, peer_address.to_owned())).await
+    }
+
+    /// Moves all replicas away from a host, and gives it no new ones.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if too few hosts would remain. After [`Error::InDoubt`], which says how
+    /// many replicas are left, the draining goes on, and another call waits for it again.
+    pub async fn drain(&self, host: NodeId) -> Result<(), Error> {
+        self.manage(Call::Drain(host)).await
+    }
+
+    /// Lets a drained host take replicas again.
+    pub async fn undrain(&self, host: NodeId) -> Result<(), Error> {
+        self.manage(Call::Undrain(host)).await
+    }
+
+    /// Drains a running or dead host, and removes it for good. A running one then stops.
+    ///
+    /// # Errors
+    /// As [`Client::drain`]. Repeat the call until it succeeds.
+    pub async fn remove_host(&self, host: NodeId) -> Result<(), Error> {
+        self.manage(Call::RemoveHost(host)).await
+    }
+
+    /// Continues a range that has lost its majority for good, from its replica on `host`.
+    /// **Acknowledged commands that this replica lacks are lost**, and the lost hosts must never
+    /// run again with their data. The range then gets new replicas by itself.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the range has a leader, or a majority of its hosts runs.
+    pub async fn force_range(&self, range: GroupId, host: NodeId) -> Result<(), Error> {
+        let host = Contact { id: host, address: String::new() };
+        self.attempts().repeat(Some(&host), Call::Force(range)).await.map(drop)
+    }
+
+    async fn manage(&self, call: Call) -> Result<(), Error> {
+        self.attempts().repeat(None, call).await.map(drop)
+    }
+
+    async fn get<T: DeserializeOwned>(&self, call: Call) -> Result<T, Error> {
+        match self.attempts().repeat(None, call).await.map_err(Error::without_doubt)? {
+            Served::Value(value) => value.decode(),
+            _ => Err(unexpected().without_doubt()),
+        }
+    }
+
+    fn attempts(&self) -> Attempts<'_> {
+        Attempts::new(&self.routes.link, self.timeout)
+    }
+}
+
+fn encode<S: Shard>(command: S::Command) -> Result<(Key, Command), Error> {
+    let encoded = Blob::encode(&command, REQUEST_BYTES_MAX)?;
+    Ok((key_of::<S>(&command)?, Command(S::command_version(&command), encoded)))
+}
+
+impl<S> Clone for Client<S> {
+    fn clone(&self) -> Self {
+        Client { routes: self.routes.clone(), timeout: self.timeout, machine: PhantomData }
+    }
+}
+
+impl<S> std::fmt::Debug for Client<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client").field("timeout", &self.timeout).finish_non_exhaustive()
+    }
+}

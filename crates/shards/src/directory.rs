@@ -1,0 +1,504 @@
+//! The state machine of the root group: which shards exist, where they are, and what is planned.
+//!
+//! The directory decides which shards exist. Their places and loads are only what the hosts have
+//! reported. Time is counted in the balancer's *rounds*. They stand still while the root group has
+//! no leader, so a host does not count as down merely because nobody could take its reports.
+//!
+//! Creating a shard takes steps in several groups, and any host or client may die between them. So
+//! the directory gives out each group's ID before the group exists:
+//!
+//! ```text
+//! Reserve "acme"   a creation with the shard ID 7; it ends unless its client renews it
+//! AddGroup 7       the group ID 8; host 1 founds that group, and crashes
+//! AddGroup 7       the group ID 9; host 2 founds that group, and gives it its replicas
+//! Ready 9          its ranges cover all keys, so "acme" exists; group 8 is garbage
+//! ```
+//!
+//! Invariants:
+//! 1. No ID is given out twice. So what is [garbage](Directory::is_garbage) stays so, and a host
+//!    may decide that from a copy of any age.
+//! 2. A name is free again only when no range of its shard can serve. Otherwise a client with an
+//!    old route could write to the old shard after others had begun to use the new one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::time::SystemTime;
+
+use jangada::{Context, GroupId, Index, NodeId, StateMachine};
+use serde::{Deserialize, Serialize};
+
+use crate::key::{Key, Span, covers_all_keys};
+use crate::range::{Header, ShardId};
+
+/// After this many rounds without a report, a host gets no replica and its ranges get no action.
+/// One or two reports may simply be late.
+const SILENT_AFTER_ROUNDS: u64 = 4;
+
+/// Limits the creations in progress. Each may hold a group that serves nobody yet.
+const CREATIONS_MAX: usize = 1024;
+
+/// Limits the groups of a creation that have not become ready: the retries of several minutes.
+const ATTEMPTS_MAX: usize = 1024;
+
+/// The shards and hosts of the cluster.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Directory {
+    /// The shards, by their names.
+    pub shards: BTreeMap<String, ShardEntry>,
+    /// The ranges of all those shards.
+    pub ranges: BTreeMap<GroupId, Entry>,
+    /// How many rounds the balancer has completed.
+    pub(crate) round: u64,
+    /// Every host that has reported, until it is removed from the cluster.
+    pub(crate) hosts: BTreeMap<NodeId, HostEntry>,
+    pub(crate) creations: BTreeMap<ShardId, Creation>,
+    /// The highest ID that a shard or a group has received.
+    last_id: u64,
+    /// The first such ID, by which clients tell this cluster from others.
+    pub(crate) cluster: Option<u64>,
+}
+
+/// A shard that exists.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ShardEntry {
+    /// The shard's ID.
+    pub id: ShardId,
+    /// Whether its ranges are to be sealed.
+    pub is_deleting: bool,
+    /// The ranges, by their first keys. One that has just been split off may be missing.
+    pub ranges: BTreeMap<Key, GroupId>,
+}
+
+/// A shard that does not exist yet.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Creation {
+    name: String,
+    renewed_in: u64,
+    /// The groups that may have been founded for it.
+    groups: BTreeSet<GroupId>,
+    /// Those that have all their replicas, by their first keys.
+    ready: BTreeMap<Key, Descriptor>,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct HostEntry {
+    pub(crate) report: HostReport,
+    pub(crate) reported_in: u64,
+    pub(crate) is_draining: bool,
+}
+
+/// What a host says about itself.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HostReport {
+    /// Where it serves clients.
+    pub(crate) address: String,
+    pub(crate) zone: String,
+    /// Whether its disk is too full for another replica.
+    pub(crate) is_full: bool,
+    /// The ranges whose replicas have failed on this host.
+    pub(crate) failed: BTreeSet<GroupId>,
+    /// The ranges that it leads according to the directory, but not in fact.
+    pub(crate) unled: BTreeSet<GroupId>,
+    /// The shards that are being deleted, and of which it has only sealed replicas.
+    pub(crate) cleared: BTreeSet<ShardId>,
+}
+
+/// What the directory knows about a range.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Entry {
+    /// The newest report.
+    pub range: Descriptor,
+    /// The action in progress.
+    pub action: Option<Action>,
+    /// The moving average of the reported loads.
+    pub(crate) load: Load,
+    pub(crate) reported_in: u64,
+    /// The round in which the range appeared, or in which its last action ended.
+    pub(crate) changed_in: u64,
+    /// The new host of that action, if the action has failed.
+    pub(crate) avoided: Option<NodeId>,
+}
+
+/// A range, as its leader has seen it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Descriptor {
+    /// Its Raft group.
+    pub group: GroupId,
+    /// Its shard and its keys.
+    pub header: Header,
+    /// The hosts whose replicas vote, in ascending order.
+    pub hosts: Vec<NodeId>,
+    pub(crate) leader: NodeId,
+    /// Whether a further replica is catching up.
+    pub(crate) is_moving: bool,
+    /// The last entry that it had applied, which orders the reports.
+    pub(crate) applied: Index,
+    pub(crate) bytes: u64,
+    /// Its load in the last round, if one leader has served the same span throughout.
+    pub(crate) load: Option<Load>,
+    /// The key that halves its size if it is too large, or else a key that divides its load.
+    pub(crate) split_key: Option<Key>,
+}
+
+impl Descriptor {
+    /// A range of which nothing is measured yet.
+    #[must_use]
+    pub fn new(group: GroupId, header: Header, mut hosts: Vec<NodeId>, leader: NodeId) -> Self {
+        hosts.sort_unstable();
+        Descriptor {
+            group,
+            header,
+            hosts,
+            leader,
+            is_moving: false,
+            applied: Index(0),
+            bytes: 0,
+            load: None,
+            split_key: None,
+        }
+    }
+}
+
+/// The requests that a range serves in a second.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Load {
+    /// Queries and commands, which its leader serves.
+    pub(crate) requests: u64,
+    /// Only the commands, which every replica applies.
+    pub(crate) writes: u64,
+}
+
+/// What the balancer wants of a range. An action names a goal, so a new leader can continue it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Action {
+    /// Split the range, provided that it still has the same keys.
+    Split {
+        /// The keys that it had when the split was planned.
+        span: Span,
+        /// The first key of the new range.
+        key: Key,
+    },
+    /// Move replicas or leadership, until the range is placed like this.
+    Place {
+        /// The hosts of the replicas, in ascending order.
+        hosts: Vec<NodeId>,
+        /// The one of them that leads.
+        leader: NodeId,
+    },
+}
+
+impl Action {
+    /// Whether `range` has reached the goal.
+    pub(crate) fn is_done(&self, range: &Descriptor) -> bool {
+        match self {
+            Action::Split { span, .. } => range.header.span != *span,
+            Action::Place { hosts, leader } => {
+                range.hosts == *hosts && range.leader == *leader && !range.is_moving
+            }
+        }
+    }
+}
+
+/// What the root group applies.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Change {
+    /// Begins the creation of a shard with this name.
+    Reserve(String),
+    /// Keeps a creation from ending.
+    Renew(ShardId),
+    /// Gives out the ID for a group of this creation.
+    AddGroup(ShardId),
+    /// Adds a range to its creation. The shard exists once its ranges cover all keys.
+    Ready(Box<Descriptor>),
+    /// Begins the deletion of the shard with this name and ID.
+    Delete(String, ShardId),
+    /// A host's report, with those of the ranges that it leads which have changed.
+    Report(NodeId, Box<HostReport>, Vec<Descriptor>),
+    /// Ends a round of the balancer.
+    Plan {
+        /// That round. A plan for an earlier one did not know the actions since, and is ignored.
+        round: u64,
+        /// The new actions.
+        actions: Vec<(GroupId, Action)>,
+        /// The hosts that are no longer members of the root group.
+        removed: Vec<NodeId>,
+        /// The creations that were last renewed before this round end.
+        renewed_in_min: u64,
+    },
+    /// Gives up the action of a range, because it has failed.
+    Abandon(GroupId),
+    /// Begins to drain a host, provided that this many others remain.
+    Drain(NodeId, usize),
+    /// Lets a host take replicas again.
+    Undrain(NodeId),
+}
+
+/// The reply to a [`Change`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Outcome {
+    /// The change was made.
+    Done,
+    /// The change does not fit the directory, for example because its creation has ended.
+    Refused,
+    /// A creation has begun.
+    Reserved(ShardId),
+    /// The shard with the name exists, and has this ID.
+    Exists(ShardId),
+    /// The ID for a new group, and the name of its shard.
+    Group(GroupId, String),
+}
+
+impl StateMachine for Directory {
+    type Command = Change;
+    type Reply = Outcome;
+
+    fn apply(&mut self, change: Change, context: &Context) -> Outcome {
+        self.change(change, context).unwrap_or(Outcome::Refused)
+    }
+
+    /// Without reports, plans and deletions, nothing could leave a full disk.
+    fn is_essential(_: &Change) -> bool {
+        true
+    }
+}
+
+impl Directory {
+    /// Whether a group belongs to no shard, and never will. `header` is what any of its replicas
+    /// has had at any time.
+    #[must_use]
+    pub fn is_garbage(&self, group: GroupId, header: Option<&Header>) -> bool {
+        if self.ranges.contains_key(&group) {
+            return false;
+        }
+        if group < GroupId::DRAWN_MIN {
+            let is_awaited = self.creations.values().any(|own| own.groups.contains(&group));
+            return group.0 <= self.last_id && !is_awaited;
+        }
+        // The directory learns of a split afterwards. One that was made twice has an empty half.
+        header.is_some_and(|header| {
+            let is_decided =
+                header.shard.0 <= self.last_id && !self.creations.contains_key(&header.shard);
+            header.span.is_empty() || is_decided && self.shard_of(header).is_none()
+        })
+    }
+
+    /// Whether both copies have the same addresses, and the same ranges on the same hosts.
+    pub(crate) fn has_routes_of(&self, other: &Directory) -> bool {
+        let [own, others] = [self, other].map(|copy| {
+            let addresses = copy.hosts.iter().map(|(id, host)| (id, &host.report.address));
+            (addresses, copy.ranges.iter().map(|(group, entry)| (group, &entry.range.hosts)))
+        });
+        own.0.eq(others.0) && own.1.eq(others.1)
+    }
+
+    pub(crate) fn shard_of(&self, header: &Header) -> Option<&ShardEntry> {
+        self.shards.get(&header.name).filter(|shard| shard.id == header.shard)
+    }
+
+    /// The span of `header`, up to the next listed range. A header goes beyond that if it is old,
+    /// or if its range was forced back to before a split.
+    pub(crate) fn span_within_neighbour(&self, header: &Header) -> Span {
+        let later = (Bound::Excluded(&header.span.start), Bound::Unbounded);
+        let next = self.shard_of(header).and_then(|shard| shard.ranges.range(later).next());
+        header
+            .span
+            .intersect(&Span { start: Key::default(), end: next.map(|(key, _)| key.clone()) })
+    }
+
+    pub(crate) fn is_deleting(&self, header: &Header) -> bool {
+        self.shard_of(header).is_some_and(|shard| shard.is_deleting)
+    }
+
+    /// The number of rounds since a host's last report, or since the first round.
+    pub(crate) fn silent_rounds(&self, host: NodeId) -> u64 {
+        self.round - self.hosts.get(&host).map_or(0, |host| host.reported_in)
+    }
+
+    pub(crate) fn is_silent(&self, host: NodeId) -> bool {
+        self.silent_rounds(host) >= SILENT_AFTER_ROUNDS
+    }
+
+    pub(crate) fn is_draining(&self, host: NodeId) -> bool {
+        self.hosts.get(&host).is_some_and(|host| host.is_draining)
+    }
+
+    pub(crate) fn report_of(&self, host: NodeId) -> Option<&HostReport> {
+        self.hosts.get(&host).map(|host| &host.report)
+    }
+
+    /// Whether the host that has last reported a range still leads it.
+    pub(crate) fn is_led(&self, range: &Descriptor) -> bool {
+        let report = self.report_of(range.leader).filter(|_| !self.is_silent(range.leader));
+        report.is_some_and(|report| !report.unled.contains(&range.group))
+    }
+
+    /// Returns `None` if the change is refused.
+    fn change(&mut self, change: Change, context: &Context) -> Option<Outcome> {
+        let round = self.round;
+        match change {
+            Change::Reserve(name) => return self.reserve(name, context),
+            Change::Renew(shard) => self.creations.get_mut(&shard)?.renewed_in = round,
+            Change::AddGroup(shard) => {
+                let group = GroupId(self.next_id(context));
+                let creation = self
+                    .creations
+                    .get_mut(&shard)
+                    .filter(|own| own.groups.len() < own.ready.len() + ATTEMPTS_MAX)?;
+                creation.groups.insert(group);
+                return Some(Outcome::Group(group, creation.name.clone()));
+            }
+            Change::Ready(range) => return self.add_ready(*range),
+            Change::Delete(name, id) => {
+                self.shards.get_mut(&name).filter(|shard| shard.id == id)?.is_deleting = true;
+            }
+            Change::Report(id, report, ranges) => {
+                let host = self.hosts.entry(id).or_default();
+                (host.report, host.reported_in) = (*report, round);
+                ranges.into_iter().for_each(|range| self.record(range));
+            }
+            Change::Plan { round: planned_in, .. } if planned_in != round => return None,
+            Change::Plan { actions, removed, renewed_in_min, .. } => {
+                for (group, action) in actions {
+                    self.ranges.entry(group).and_modify(|entry| entry.action = Some(action));
+                }
+                self.hosts.retain(|id, _| !removed.contains(id));
+                self.creations.retain(|_, creation| creation.renewed_in >= renewed_in_min);
+                self.finish_deletions();
+                self.round += 1;
+            }
+            Change::Abandon(group) => {
+                let entry = self.ranges.get_mut(&group)?;
+                entry.changed_in = round;
+                if let Some(Action::Place { hosts, .. }) = entry.action.take() {
+                    entry.avoided =
+                        hosts.into_iter().find(|host| !entry.range.hosts.contains(host));
+                }
+            }
+            Change::Drain(id, others_min) => {
+                let others =
+                    self.hosts.iter().filter(|(own, host)| **own != id && !host.is_draining);
+                if others.count() < others_min && self.hosts.contains_key(&id) {
+                    return None;
+                }
+                self.hosts.entry(id).or_default().is_draining = true;
+            }
+            Change::Undrain(id) => self.hosts.get_mut(&id)?.is_draining = false,
+        }
+        Some(Outcome::Done)
+    }
+
+    /// IDs follow the cluster's time, so that a client which has outlived its cluster cannot reach
+    /// a stranger's shard by an old route.
+    fn next_id(&mut self, context: &Context) -> u64 {
+        let time = context.time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let time_us = time.as_micros().min((GroupId::DRAWN_MIN.0 / 2).into()) as u64;
+        // The library assigns threads by the remainder of the ID, and the time is in whole ms.
+        self.last_id = (self.last_id + 1).max(time_us + jangada::digest(&context.index) % 1000);
+        self.cluster.get_or_insert(self.last_id);
+        self.last_id
+    }
+
+    fn reserve(&mut self, name: String, context: &Context) -> Option<Outcome> {
+        if let Some(shard) = self.shards.get(&name) {
+            return (!shard.is_deleting).then_some(Outcome::Exists(shard.id));
+        }
+        if self.creations.len() >= CREATIONS_MAX {
+            return None;
+        }
+        let id = ShardId(self.next_id(context));
+        self.creations.insert(id, Creation { name, renewed_in: self.round, ..Creation::default() });
+        Some(Outcome::Reserved(id))
+    }
+
+    fn add_ready(&mut self, range: Descriptor) -> Option<Outcome> {
+        let id = range.header.shard;
+        let creation = self.creations.get_mut(&id)?;
+        creation.ready.entry(range.header.span.start.clone()).or_insert(range);
+        if !covers_all_keys(creation.ready.values().map(|range| &range.header.span)) {
+            return Some(Outcome::Done);
+        }
+        let Creation { name, ready, .. } = std::mem::take(creation);
+        // A rival that finished after this shard's deletion would bring the name back.
+        self.creations.retain(|other, rival| *other != id && rival.name != name);
+        self.shards.insert(name, ShardEntry { id, is_deleting: false, ranges: BTreeMap::new() });
+        ready.into_values().for_each(|range| self.insert(range));
+        Some(Outcome::Exists(id))
+    }
+
+    fn record(&mut self, mut range: Descriptor) {
+        let round = self.round;
+        range.header.span = self.span_within_neighbour(&range.header);
+        let is_led = self.ranges.get(&range.group).is_some_and(|entry| self.is_led(&entry.range));
+        let Some(entry) = self.ranges.get_mut(&range.group) else {
+            // A restored group has the header of its backup until it is claimed.
+            if range.group >= GroupId::DRAWN_MIN
+                && !self.is_garbage(range.group, Some(&range.header))
+            {
+                self.insert(range);
+            }
+            return;
+        };
+        // The report of a former leader may arrive late. But a forced range has gone back.
+        if is_led && range.applied < entry.range.applied
+            || range.header.shard != entry.range.header.shard
+        {
+            return;
+        }
+        if let Some(new) = range.load {
+            // One round has too few requests to decide on.
+            let average = |old: u64, new: u64| (3 * old + new) / 4;
+            entry.load.requests = average(entry.load.requests, new.requests);
+            entry.load.writes = average(entry.load.writes, new.writes);
+        }
+        if entry.action.take_if(|action| action.is_done(&range)).is_some() {
+            (entry.changed_in, entry.avoided) = (round, None);
+        }
+        (entry.range, entry.reported_in) = (range, round);
+    }
+
+    /// Adds a range to its shard. Until their loads are measured, the range and its left neighbour
+    /// each count with half of the neighbour's, so that the hosts of a split do not look idle.
+    fn insert(&mut self, range: Descriptor) {
+        let Some(shard) = self.shards.get_mut(&range.header.name) else { return };
+        let start = range.header.span.start.clone();
+        // Only a range that was forced back to before a split can split at the same key again.
+        if shard.ranges.contains_key(&start) {
+            return;
+        }
+        let mut load = Load::default();
+        let left = shard.ranges.range(..&start).next_back();
+        if let Some(left) = left.and_then(|(_, group)| self.ranges.get_mut(group)) {
+            load = Load { requests: left.load.requests / 2, writes: left.load.writes / 2 };
+            left.load = load;
+        }
+        shard.ranges.insert(start, range.group);
+        let round = self.round;
+        let entry = Entry {
+            range,
+            action: None,
+            avoided: None,
+            load,
+            reported_in: round,
+            changed_in: round,
+        };
+        self.ranges.insert(entry.range.group, entry);
+    }
+
+    /// Removes the shards that are to be deleted, and of which no range can serve (invariant 2).
+    /// Usually the leaders report that. If a range has none, every host must report it.
+    fn finish_deletions(&mut self) {
+        let all_report = !self.hosts.keys().any(|host| self.is_silent(*host));
+        let Directory { shards, ranges, hosts, .. } = self;
+        shards.retain(|_, shard| {
+            let headers = shard.ranges.values().map(|group| &ranges[group].range.header);
+            let sealed = headers.filter(|header| header.is_sealed).map(|header| &header.span);
+            let has_cleared = |host: &HostEntry| host.report.cleared.contains(&shard.id);
+            let is_finished = shard.is_deleting
+                && (covers_all_keys(sealed) || all_report && hosts.values().all(has_cleared));
+            if is_finished {
+                shard.ranges.values().for_each(|group| drop(ranges.remove(group)));
+            }
+            !is_finished
+        });
+    }
+}

@@ -1,0 +1,59 @@
+//! Turns a state machine into a sharded service (guide: `docs/library/shards.md`).
+//!
+//! A *shard* is one instance of your state machine, and has a name. It consists of one or more
+//! *ranges* of its keys. Each range is a Raft group, whose *replicas* are on some of the *hosts*.
+//!
+//! - Implement [`Shard`] for your state machine, and [`Splittable`] if a shard may outgrow a host.
+//! - Start a [`Host`] in each server process. The hosts place, split and repair the ranges.
+//! - A [`Client`] creates shards, proposes, queries, writes backups and manages the hosts.
+//! - Test with a [`LocalCluster`], and under faults with the crate `jangada-sim-sharded`.
+//!
+//! Hosts and clients need a tokio runtime. No command spans ranges, and ranges never merge.
+
+mod agent;
+mod balancer;
+mod client;
+mod directory;
+mod error;
+mod health;
+mod host;
+mod key;
+mod local;
+mod machine;
+mod net;
+mod protocol;
+mod range;
+mod router;
+mod runtime;
+mod transfers;
+
+pub use balancer::Settings;
+pub use client::Client;
+pub use error::{Error, StartError};
+pub use health::{Health, HostHealth, RangeHealth, ReplicaHealth, ShardHealth};
+pub use host::{Host, HostBuilder};
+pub use jangada_listen::Limits;
+pub use jangada_tls::{KeyPair, PeerSecurity, TlsError};
+pub use key::{KEY_BYTES_MAX, Key, Span};
+pub use local::LocalCluster;
+pub use machine::{Layout, MemoryShard, Ranges, Shard, Splittable, Whole};
+pub use net::Tls;
+pub use protocol::{NAME_BYTES_MAX, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX};
+
+/// The parts of a host that use no clock, thread or socket, for the simulator. They may change with
+/// each release.
+pub mod driver {
+    pub use crate::agent::run_agent;
+    pub use crate::balancer::plan;
+    pub use crate::directory::{Action, Change, Descriptor, Directory, Entry, Outcome, ShardEntry};
+    pub use crate::key::covers_all_keys;
+    pub use crate::protocol::{Blob, Request, Response};
+    pub use crate::range::{Header, Range, RangeCommand, RangeReply, ShardId};
+    pub use crate::router::{Router, RouterStart};
+    pub use crate::runtime::Runtime;
+}
+
+/// Locks a mutex whose holders never panic.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().expect("nothing panics under the lock")
+}

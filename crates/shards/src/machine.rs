@@ -1,0 +1,121 @@
+//! The traits that an application implements.
+
+use jangada::{Replicated, StateMachine};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::key::{Key, Span};
+
+/// A [`StateMachine`] or a
+/// [`DurableStateMachine`](jangada::DurableStateMachine) that clients in other processes can query.
+pub trait Shard: Replicated + Sized {
+    /// [`Whole`], or [`Ranges`] for a state machine that is [`Splittable`]. A service can go from
+    /// the first to the second while all its hosts and clients are stopped, but never back.
+    type Layout: Layout<Self>;
+
+    /// A question about the state. It is encoded as commands are.
+    type Query: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The answer to a query. If your storage can fail, make it a `Result`.
+    type Answer: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Answers a query. The replica applies no command meanwhile. A panic fails only the query.
+    fn query(&self, query: Self::Query) -> Self::Answer;
+}
+
+/// Every [`Shard`] that is a [`StateMachine`]. The trait only names that bound.
+pub trait MemoryShard:
+    Shard + StateMachine<Command = <Self as Replicated>::Command, Reply = <Self as Replicated>::Reply>
+{
+}
+
+impl<S> MemoryShard for S where
+    S: Shard + StateMachine<Command = <S as Replicated>::Command, Reply = <S as Replicated>::Reply>
+{
+}
+
+/// A shard whose state can be divided by keys. A command must read and change only the state of its
+/// own key, so give data that changes together the same key.
+///
+/// The crate checks the borders: the state machine sees no command or query for another range.
+pub trait Splittable: Shard<Layout = Ranges> {
+    /// The key of a command, of at most [`KEY_BYTES_MAX`](crate::KEY_BYTES_MAX). Return `None` for
+    /// the command of [`Splittable::keep`], so that clients cannot propose it.
+    fn command_key(command: &Self::Command) -> Option<Key>;
+
+    /// The key of a query. For a scan, that is its first key.
+    fn query_key(query: &Self::Query) -> Key;
+
+    /// Returns a command that drops the state of all keys outside `span`. Each half of a split
+    /// applies it to its copy of the state. A new or restored range applies it too.
+    fn keep(span: Span) -> Self::Command;
+
+    /// An estimate of the state's size in bytes. A leader asks once in each round.
+    fn bytes(&self) -> u64;
+
+    /// The first key of the state's upper half; `None` if the state has fewer than two keys. It is
+    /// asked only of a range that is too large.
+    fn middle_key(&self) -> Option<Key>;
+}
+
+/// The layout of a shard that is never split.
+#[derive(Debug)]
+pub enum Whole {}
+
+/// The layout of a shard that is split into ranges as it grows.
+#[derive(Debug)]
+pub enum Ranges {}
+
+/// [`Whole`] or [`Ranges`]. The methods are those of [`Splittable`], and their defaults treat a
+/// shard as a single key.
+#[diagnostic::on_unimplemented(note = "use `Whole`, or `Ranges` and implement `Splittable`")]
+pub trait Layout<S: Shard> {
+    /// See [`Splittable::command_key`].
+    fn command_key(_command: &S::Command) -> Option<Key> {
+        Some(Key::default())
+    }
+
+    /// See [`Splittable::query_key`].
+    fn query_key(_query: &S::Query) -> Key {
+        Key::default()
+    }
+
+    /// See [`Splittable::keep`].
+    fn keep(_span: Span) -> Option<S::Command> {
+        None
+    }
+
+    /// See [`Splittable::bytes`].
+    fn bytes(_state: &S) -> u64 {
+        0
+    }
+
+    /// See [`Splittable::middle_key`].
+    fn middle_key(_state: &S) -> Option<Key> {
+        None
+    }
+}
+
+impl<S: Shard> Layout<S> for Whole {}
+
+impl<S: Splittable> Layout<S> for Ranges {
+    fn command_key(command: &S::Command) -> Option<Key> {
+        S::command_key(command)
+    }
+
+    fn query_key(query: &S::Query) -> Key {
+        S::query_key(query)
+    }
+
+    fn keep(span: Span) -> Option<S::Command> {
+        Some(S::keep(span))
+    }
+
+    fn bytes(state: &S) -> u64 {
+        state.bytes()
+    }
+
+    fn middle_key(state: &S) -> Option<Key> {
+        state.middle_key()
+    }
+}

@@ -1,0 +1,287 @@
+//! The state machine of a range: the application's, behind a check of each key.
+//!
+//! A request may reach a range long after its sender has looked it up, and the range may have been
+//! split or deleted meanwhile. So a range keeps a [`Header`] in its replicated state, and every
+//! command and query checks it. That check alone makes a shard linearizable; routes are hints.
+//!
+//! Invariants:
+//! 1. Once a range is in the directory, its first key never changes, and its span only shrinks.
+//! 2. A sealed range serves nothing, and neither does any range that is split from it.
+
+use std::io::{self, Read};
+use std::path::Path;
+
+use jangada::replica::{WRAPPER_KEY, decode_value, encode_value};
+use jangada::{
+    Batch, Context, DurableStateMachine, DurableView, IntoReplica, Placement, Replicated,
+    SessionLimits, Snapshot, StateMachine, StorageError, View, replica::Replica,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::key::{Key, Span};
+use crate::machine::{Layout, MemoryShard, Shard};
+
+/// Identifies a shard. If a name is used again after a deletion, the new shard has a higher ID.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct ShardId(pub u64);
+
+/// Which part of which shard a range is.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Header {
+    /// The shard's name.
+    pub name: String,
+    /// The shard's ID.
+    pub shard: ShardId,
+    /// The range's keys.
+    pub span: Span,
+    /// Whether the range has stopped serving, because its shard is being deleted.
+    pub is_sealed: bool,
+}
+
+impl Header {
+    /// Whether the range takes requests for this key.
+    #[must_use]
+    pub fn serves(&self, key: &Key) -> bool {
+        !self.is_sealed && self.span.has(key)
+    }
+}
+
+/// What a range applies.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum RangeCommand<C> {
+    /// A client's command.
+    Apply(C),
+    /// Makes a new or restored group a range. A restored one must hold all of the span.
+    Claim(Box<Header>),
+    /// Gives up the keys outside this span. Each side of a split applies one.
+    Narrow(Span),
+    /// Stops serving for good.
+    Seal,
+}
+
+/// The reply to a [`RangeCommand`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum RangeReply<R> {
+    /// The reply to a client's command.
+    Applied(R),
+    /// No client's command was applied. The range has this header now.
+    Header(Option<Box<Header>>),
+}
+
+/// The application's state machine with its header.
+pub struct Range<S: Shard> {
+    header: Option<Header>,
+    machine: S,
+    /// `None` for a durable state machine.
+    in_memory: Option<InMemory<S>>,
+}
+
+/// The methods of a state machine in memory. With them as values, one type of range serves both
+/// kinds of state machine, and so do the host and the client.
+struct InMemory<S: Replicated> {
+    apply: fn(&mut S, S::Command, &Context) -> S::Reply,
+    view: fn(&S) -> View,
+    load: fn(&mut S, &mut dyn Read) -> io::Result<()>,
+    checksum: fn(&S, u16) -> Option<u64>,
+}
+
+impl<S: Shard> Range<S> {
+    /// An empty range in memory, whose commands run where `placement` says.
+    pub fn in_memory(machine: S, placement: Placement) -> impl IntoReplica<Machine = Range<S>>
+    where
+        S: MemoryShard,
+    {
+        let methods =
+            InMemory { apply: S::apply, view: S::view, load: S::load, checksum: S::checksum };
+        Placed(Range { header: None, machine, in_memory: Some(methods) }, placement)
+    }
+
+    pub(crate) fn durable(machine: S) -> Result<Range<S>, StorageError>
+    where
+        S: DurableStateMachine,
+    {
+        Ok(Range { header: stored_header(&machine)?, machine, in_memory: None })
+    }
+
+    /// The header; `None` until the replica has applied the range's claim.
+    pub fn header(&self) -> Option<&Header> {
+        self.header.as_ref()
+    }
+
+    /// The application's state machine, if the range serves this key.
+    pub fn serving(&self, key: &Key) -> Option<&S> {
+        self.header().filter(|header| header.serves(key)).map(|_| &self.machine)
+    }
+
+    pub(crate) fn machine(&self) -> &S {
+        &self.machine
+    }
+
+    fn methods(&self) -> &InMemory<S> {
+        self.in_memory.as_ref().expect("a durable range runs only within a `Durable`")
+    }
+}
+
+impl<S: Shard> std::fmt::Debug for Range<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Range").field("header", &self.header).finish_non_exhaustive()
+    }
+}
+
+struct Placed<S: Shard>(Range<S>, Placement);
+
+impl<S: Shard> IntoReplica for Placed<S> {
+    type Machine = Range<S>;
+
+    fn into_replica(self) -> Result<Replica<Range<S>>, StorageError> {
+        Ok(self.0.into_replica()?.with_placement(self.1))
+    }
+}
+
+/// Applies a command to the header, and through `inner` to the application's state.
+fn apply<S: Shard>(
+    header: &mut Option<Header>,
+    command: RangeCommand<S::Command>,
+    inner: &mut dyn FnMut(S::Command) -> Result<S::Reply, StorageError>,
+) -> Result<RangeReply<S::Reply>, StorageError> {
+    let mut keep = |span: &Span| S::Layout::keep(span.clone()).map(&mut *inner).transpose();
+    match (command, header.as_mut()) {
+        (RangeCommand::Apply(command), Some(own)) => {
+            if S::Layout::command_key(&command).is_some_and(|key| own.serves(&key)) {
+                return inner(command).map(RangeReply::Applied);
+            }
+        }
+        (RangeCommand::Claim(new), old) => {
+            if old.is_none_or(|old| old.span.intersect(&new.span) == new.span) {
+                keep(&new.span)?;
+                *header = Some(*new);
+            }
+        }
+        (RangeCommand::Narrow(kept), Some(own)) => {
+            own.span = own.span.intersect(&kept);
+            // An empty range is about to be deleted, and its borders may be out of order.
+            if !own.span.is_empty() {
+                keep(&own.span)?;
+            }
+        }
+        (RangeCommand::Seal, Some(own)) => own.is_sealed = true,
+        (_, None) => {}
+    }
+    Ok(RangeReply::Header(header.clone().map(Box::new)))
+}
+
+impl<S: Shard> StateMachine for Range<S> {
+    type Command = RangeCommand<S::Command>;
+    type Reply = RangeReply<S::Reply>;
+
+    const COMMAND_VERSION: u16 = S::COMMAND_VERSION;
+    const SESSION_LIMITS: SessionLimits = S::SESSION_LIMITS;
+    const CHECKSUM_INTERVAL: u64 = S::CHECKSUM_INTERVAL;
+
+    fn apply(&mut self, command: Self::Command, context: &Context) -> Self::Reply {
+        let method = self.methods().apply;
+        let inner = &mut |command| Ok(method(&mut self.machine, command, context));
+        apply::<S>(&mut self.header, command, inner).expect("a state in memory cannot fail")
+    }
+
+    fn command_version(command: &Self::Command) -> u16 {
+        match command {
+            RangeCommand::Apply(command) => S::command_version(command),
+            _ => 1,
+        }
+    }
+
+    fn is_essential(command: &Self::Command) -> bool {
+        match command {
+            RangeCommand::Apply(command) => S::is_essential(command),
+            _ => true,
+        }
+    }
+
+    fn checksum(&self, command_version: u16) -> Option<u64> {
+        (self.methods().checksum)(&self.machine, command_version)
+    }
+}
+
+/// The header's length in two little-endian bytes, the header, and the application's view.
+impl<S: Shard> Snapshot for Range<S> {
+    fn view(&self) -> View {
+        let header = self.header.clone();
+        let state = (self.methods().view)(&self.machine);
+        View::new(move |output| {
+            write_prefixed(&header, output)?;
+            state.write_to(output)
+        })
+    }
+
+    fn load(&mut self, input: &mut dyn Read) -> io::Result<()> {
+        let header = read_prefixed(input)?;
+        (self.methods().load)(&mut self.machine, input)?;
+        self.header = header;
+        Ok(())
+    }
+}
+
+/// Writes a value of less than 64 KiB after its length.
+pub(crate) fn write_prefixed(value: &impl Serialize, output: &mut dyn io::Write) -> io::Result<()> {
+    let bytes = encode_value(value)?;
+    output.write_all(&u16::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes())?;
+    output.write_all(&bytes)
+}
+
+pub(crate) fn read_prefixed<T: serde::de::DeserializeOwned>(input: &mut dyn Read) -> io::Result<T> {
+    let mut length = [0; 2];
+    input.read_exact(&mut length)?;
+    let mut bytes = vec![0; u16::from_le_bytes(length).into()];
+    input.read_exact(&mut bytes)?;
+    decode_value(&bytes)
+}
+
+/// The header is one more of the records that the application stores in its transactions.
+impl<S: Shard + DurableStateMachine> DurableStateMachine for Range<S> {
+    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError> {
+        let header = &mut self.header;
+        self.machine.apply(batch.delegate(|command, inner, record| {
+            let reply = apply::<S>(header, command, inner)?;
+            if let RangeReply::Header(Some(header)) = &reply {
+                *record = Some(encode_value(header)?);
+            }
+            Ok(reply)
+        }))
+    }
+
+    fn records(&self) -> Result<Vec<(u64, Vec<u8>)>, StorageError> {
+        let mut records = self.machine.records()?;
+        if take_header(&mut records)? != self.header {
+            return Err(format!("the record {WRAPPER_KEY} is lost; store every record").into());
+        }
+        Ok(records)
+    }
+
+    fn sync(&mut self) -> Result<(), StorageError> {
+        self.machine.sync()
+    }
+
+    fn view(&mut self, scratch: &Path) -> Result<DurableView, StorageError> {
+        self.machine.view(scratch)
+    }
+
+    fn load(&mut self, input: &mut dyn Read) -> Result<(), StorageError> {
+        DurableStateMachine::load(&mut self.machine, input)?;
+        self.header = stored_header(&self.machine)?;
+        Ok(())
+    }
+
+    fn checksum(&self, command_version: u16) -> Result<Option<u64>, StorageError> {
+        self.machine.checksum(command_version)
+    }
+}
+
+fn stored_header(machine: &impl DurableStateMachine) -> Result<Option<Header>, StorageError> {
+    Ok(take_header(&mut machine.records()?)?)
+}
+
+fn take_header(records: &mut Vec<(u64, Vec<u8>)>) -> io::Result<Option<Header>> {
+    let place = records.iter().position(|(key, _)| *key == WRAPPER_KEY);
+    place.map(|place| decode_value(&records.swap_remove(place).1)).transpose()
+}

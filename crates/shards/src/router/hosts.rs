@@ -1,0 +1,159 @@
+//! The calls of an operator: health, and the coming and going of hosts.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use jangada::driver::HOST_ID_MAX;
+use jangada::{GroupError, GroupId, Index, MemberError, MemberRole, NodeId, ReadLevel};
+
+use super::Router;
+use crate::balancer::crowding;
+use crate::directory::{Change, Directory, Outcome};
+use crate::error::Error;
+use crate::health::{Health, Survey};
+use crate::machine::Shard;
+use crate::protocol::{Call, Request, Served};
+use crate::runtime::within;
+
+/// How long the health waits for the other hosts.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl<S: Shard> Router<S> {
+    /// Asks all hosts for their replicas. This needs no quorum of any group.
+    pub(crate) async fn health(&self) -> Health {
+        let members = self.root.members();
+        let surveys = join_all(members.iter().map(|member| self.survey(member.id))).await;
+        let ids = members.iter().map(|member| member.id);
+        let surveys: BTreeMap<_, _> =
+            ids.zip(surveys).filter_map(|(id, survey)| Some((id, survey?))).collect();
+        let has_leader = self.root.status().leader.is_some();
+        let own = self.root.read_at(ReadLevel::AtLeast(Index(0)), |own, _| own.clone());
+        let copy = self.directory();
+        let own = own.await.ok().filter(|own| own.round >= copy.round);
+        Health::of(own.as_ref().unwrap_or(&copy), has_leader, &members, &surveys, &self.settings)
+    }
+
+    async fn survey(&self, host: NodeId) -> Option<Survey> {
+        if host == self.groups.host_id() {
+            return Some(self.replicas());
+        }
+        let request =
+            Request { to: Some(host), is_forwarded: false, cluster: None, call: Call::Replicas };
+        match within(&*self.runtime, SURVEY_TIMEOUT, self.forward(host, request)).await?.result {
+            Ok(Served::Value(survey)) => survey.decode().ok(),
+            _ => None,
+        }
+    }
+
+    pub(super) fn replicas(&self) -> Survey {
+        let log = |group| self.groups.get(group).ok().map(|range| range.status());
+        let replicas = self.groups.list().into_iter();
+        replicas.map(|status| (status.id, (log(status.id), status))).collect()
+    }
+
+    pub(super) async fn add_host(&self, host: NodeId, address: String) -> Result<Served, Error> {
+        if !(NodeId(1)..=HOST_ID_MAX).contains(&host) {
+            return Err(Error::Invalid(format!("a host's ID must be from 1 to {HOST_ID_MAX}")));
+        }
+        let is_added =
+            || self.root.members().iter().any(|own| own.id == host && own.address == address);
+        match self.root.add_learner(host, address.clone()).await {
+            Err(MemberError::IsVoter(_)) if is_added() => Ok(Served::Done),
+            added => changed(added),
+        }
+    }
+
+    pub(super) async fn drain(&self, host: NodeId) -> Result<Served, Error> {
+        if !self.is_member(host).await? {
+            return Err(Error::invalid(MemberError::Unknown(host)));
+        }
+        let replicas = self.settings.replicas;
+        if self.change(Change::Drain(host, replicas)).await? == Outcome::Refused {
+            // A host that has just been added counts once it has reported.
+            let copy = self.directory();
+            let is_awaited =
+                self.root.members().iter().any(|own| !copy.hosts.contains_key(&own.id));
+            let kind = if is_awaited { Error::Unavailable } else { Error::Invalid };
+            return Err(kind(format!(
+                "fewer than {replicas} hosts would remain without host {host}; add and start \
+                 another host first"
+            )));
+        }
+        let listed = self.read(move |directory| {
+            let ranges = directory.ranges.values().map(|entry| &entry.range);
+            let ranges = ranges.filter(|range| !directory.is_deleting(&range.header));
+            ranges.filter(|range| range.hosts.contains(&host)).count()
+        });
+        let running = self.groups.hosts().into_iter().find(|own| own.id == host && own.is_up);
+        match listed
+            .await
+            .map_err(Error::with_doubt)?
+            .max(running.map_or(0, |own| own.members as usize))
+        {
+            0 => Ok(Served::Done),
+            count => Err(Error::InDoubt(format!(
+                "host {host} is being drained, and has {count} replicas left; call again to go on \
+                 waiting"
+            ))),
+        }
+    }
+
+    pub(super) async fn undrain(&self, host: NodeId) -> Result<Served, Error> {
+        match self.change(Change::Undrain(host)).await? {
+            Outcome::Refused => Err(Error::invalid(MemberError::Unknown(host))),
+            _ => Ok(Served::Done),
+        }
+    }
+
+    pub(super) async fn remove_host(&self, host: NodeId) -> Result<Served, Error> {
+        if self.is_member(host).await? {
+            self.drain(host).await?;
+            let directory = self.read(Directory::clone).await.map_err(Error::with_doubt)?;
+            if let Some(successor) = self.next_voter(&directory) {
+                return Err(Error::InDoubt(format!("host {successor} must first become a voter")));
+            }
+        }
+        changed(self.root.remove_member(host).await)
+    }
+
+    /// The learner of the root group that should become a voter. The directory is to have as many
+    /// voters as a range has replicas, not counting hosts that leave.
+    pub(crate) fn next_voter(&self, directory: &Directory) -> Option<NodeId> {
+        let mut members = self.root.members();
+        members.retain(|member| !directory.is_draining(member.id));
+        let (voters, mut others): (Vec<_>, Vec<_>) =
+            members.into_iter().partition(|member| member.role == MemberRole::Voter);
+        let voters: Vec<NodeId> = voters.iter().map(|voter| voter.id).collect();
+        others.retain(|own| directory.hosts.contains_key(&own.id) && !directory.is_silent(own.id));
+        let best = others.into_iter().min_by_key(|own| crowding(directory, &voters, own.id))?;
+        (voters.len() < self.settings.replicas).then_some(best.id)
+    }
+
+    pub(super) async fn force(&self, group: GroupId) -> Result<Served, Error> {
+        match self.groups.force_single_member(group).await {
+            Ok(()) => Ok(Served::Done),
+            Err(GroupError::HasQuorum(_)) => Err(Error::Invalid(format!(
+                "range {group} has a leader or a majority of its hosts, and recovers by itself"
+            ))),
+            Err(error) if error.is_in_doubt() => Err(Error::in_doubt(error)),
+            Err(error) => Err(Error::invalid(error)),
+        }
+    }
+
+    async fn is_member(&self, host: NodeId) -> Result<bool, Error> {
+        self.read(|_| ()).await?;
+        Ok(self.root.members().iter().any(|member| member.id == host))
+    }
+}
+
+fn changed(result: Result<(), MemberError>) -> Result<Served, Error> {
+    match result {
+        Ok(()) => Ok(Served::Done),
+        Err(error @ (MemberError::HasGroups { .. } | MemberError::GroupWithoutQuorum { .. })) => {
+            Err(Error::in_doubt(error))
+        }
+        Err(error) if error.is_retryable() => Err(Error::in_doubt(error)),
+        Err(error) => Err(Error::invalid(error)),
+    }
+}

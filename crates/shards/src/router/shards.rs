@@ -1,0 +1,159 @@
+//! A host's part in creating, deleting, backing up and restoring shards.
+
+use std::io::{BufReader, Read};
+use std::time::Duration;
+
+use jangada::{GroupError, GroupId, HostStatus, NodeId, ProposeError};
+
+use super::{Router, decode_command, failed, refused};
+use crate::balancer::first_hosts;
+use crate::directory::{Change, Descriptor, Directory, Outcome};
+use crate::error::Error;
+use crate::key::Span;
+use crate::machine::Shard;
+use crate::protocol::{Blob, Command, Contents, Served, checked_key};
+use crate::range::{Header, RangeCommand, RangeReply, ShardId};
+
+/// A new group begins with version 1, and takes a few writes to rise to that of the hosts. A first
+/// command waits for that, in this many pauses.
+const VERSION_PAUSES_MAX: u32 = 100;
+const VERSION_PAUSE: Duration = Duration::from_millis(20);
+
+impl<S: Shard> Router<S> {
+    pub(super) async fn find(&self, name: String) -> Result<Option<ShardId>, Error> {
+        self.read(move |directory| directory.shards.get(&name).map(|shard| shard.id)).await
+    }
+
+    /// Founds a range here, fills it, gives it its replicas, and adds it to its creation. After any
+    /// failure, the group is garbage as soon as the creation has ended.
+    pub(super) async fn found(&self, shard: ShardId, contents: Contents) -> Result<Outcome, Error> {
+        let (span, first, backup) = match contents {
+            Contents::Empty(first) => (Span::default(), first, None),
+            Contents::Backup(Span { start, end }, transfer) => {
+                let file: Box<dyn Read + Send> =
+                    Box::new(BufReader::new(self.transfers.take(transfer)?));
+                let span =
+                    Span { start: checked_key(start)?, end: end.map(checked_key).transpose()? };
+                (span, None, Some(file))
+            }
+        };
+        first.as_ref().map(decode_command::<S>).transpose()?;
+        let Outcome::Group(group, name) = self.change(Change::AddGroup(shard)).await? else {
+            return Ok(Outcome::Refused);
+        };
+        let (all, replicas) = (self.groups.hosts(), self.settings.replicas);
+        let hosts = self.read(move |directory| choose(directory, group, &all, replicas)).await??;
+        let own = self.groups.host_id();
+        self.groups.create_as(group, backup, &[own]).await.map_err(|error| match error {
+            GroupError::Restore(_) => Error::invalid(error),
+            _ => Error::unavailable(error),
+        })?;
+        let header = Header { name, shard, span, is_sealed: false };
+        let filled = async {
+            self.fill(group, &header, first).await?;
+            self.groups.set_hosts(group, &hosts).await.map_err(Error::unavailable)
+        };
+        if let Err(error) = filled.await {
+            drop(self.groups.force_delete(group));
+            return Err(error.without_doubt());
+        }
+        // Otherwise the host that a client asks would lead all its shards.
+        let leader = hosts[0];
+        drop(self.groups.transfer_leadership(group, leader).await);
+        self.change(Change::Ready(Box::new(Descriptor::new(group, header, hosts, leader)))).await
+    }
+
+    /// Applies the claim and the first command of a group whose only replica is here.
+    async fn fill(
+        &self,
+        group: GroupId,
+        header: &Header,
+        first: Option<Command>,
+    ) -> Result<(), Error> {
+        let range = self.groups.get(group).map_err(Error::unavailable)?;
+        match range.propose(RangeCommand::Claim(Box::new(header.clone()))).await.map_err(failed)? {
+            RangeReply::Header(Some(claimed)) if *claimed == *header => {}
+            _ => return Err(Error::invalid("the backup is damaged: a range lacks its keys")),
+        }
+        let Some(first) = first else { return Ok(()) };
+        for _ in 0..VERSION_PAUSES_MAX {
+            if range.command_version() >= first.0 {
+                let (command, _) = decode_command::<S>(&first)?;
+                return range.propose(command).await.map(drop).map_err(failed);
+            }
+            self.runtime.sleep(VERSION_PAUSE).await;
+        }
+        Err(failed(ProposeError::UnsupportedVersion))
+    }
+
+    pub(super) async fn delete(&self, name: String, shard: ShardId) -> Result<Served, Error> {
+        match self.change(Change::Delete(name, shard)).await? {
+            Outcome::Refused => Ok(Served::Done),
+            _ => Err(Error::in_doubt(
+                "the deletion goes on, but waits for a range without a leader; see the health",
+            )),
+        }
+    }
+
+    pub(super) async fn export(&self, group: GroupId) -> Result<Served, Error> {
+        let range = self.groups.get(group).map_err(Error::unavailable)?;
+        self.check_space()?;
+        let file = self.transfers.create().await?;
+        let written = range.backup(file.clone()).await;
+        let bytes = written.map_err(Error::unavailable)?.bytes;
+        // A span only shrinks, so the backup has all keys that the range has afterwards.
+        match range.read(|range| range.header().cloned()).await.map_err(Error::unavailable)? {
+            Some(header) if !header.is_sealed => {
+                let span = self.directory().span_within_neighbour(&header);
+                Ok(Served::Exported(self.transfers.insert(file, self.runtime.now())?, bytes, span))
+            }
+            header => refused(header.as_ref()),
+        }
+    }
+
+    fn check_space(&self) -> Result<(), Error> {
+        match self.root.status().is_disk_full {
+            true => Err(Error::unavailable("the host's disk is too full for a backup")),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) async fn upload(
+        &self,
+        id: Option<u64>,
+        offset: u64,
+        chunk: Blob,
+    ) -> Result<Served, Error> {
+        self.check_space()?;
+        let now = self.runtime.now();
+        let id = match id {
+            Some(id) => id,
+            None => self.transfers.insert(self.transfers.create().await?, now)?,
+        };
+        self.transfers.write(id, offset, chunk, now).await.map(|()| Served::Uploaded(id))
+    }
+}
+
+/// Chooses the hosts of a new range. If too few are usable, a majority of the replicas will do, but
+/// not while a host may only be starting.
+fn choose(
+    directory: &Directory,
+    group: GroupId,
+    all: &[HostStatus],
+    replicas: usize,
+) -> Result<Vec<NodeId>, Error> {
+    let willing = all.iter().filter(|host| !host.is_full && !directory.is_draining(host.id));
+    let (usable, missing): (Vec<&HostStatus>, Vec<_>) =
+        willing.partition(|host| host.is_up && directory.hosts.contains_key(&host.id));
+    let hosts =
+        first_hosts(directory, group, usable.iter().map(|host| host.id).collect(), replicas);
+    let wanted = replicas.min(all.len());
+    let is_final = missing.iter().all(|host| directory.is_silent(host.id));
+    if hosts.len() > wanted / 2 && (hosts.len() == wanted || is_final) {
+        return Ok(hosts);
+    }
+    Err(Error::Unavailable(format!(
+        "only {} hosts can take one of {wanted} replicas; start more, or free some space",
+        hosts.len()
+    )))
+}

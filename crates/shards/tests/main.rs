@@ -1,0 +1,146 @@
+//! What the simulator does not run: sockets, backups, and hosts that come and go.
+
+mod counters;
+mod port;
+
+use std::io::Cursor;
+use std::time::Duration;
+
+use jangada::NodeId;
+use jangada_shards::{Client, Error, Health, LocalCluster, Settings, Span};
+
+use counters::{Command, Counters};
+
+type Failure = Box<dyn std::error::Error>;
+
+#[tokio::test]
+async fn counters_outlast_splits_and_the_loss_of_a_host() -> Result<(), Failure> {
+    let settings = Settings { range_bytes_max: 1000, ..Settings::for_tests() };
+    let mut cluster = LocalCluster::start(3, settings, Counters::default).await?;
+    let client = cluster.client();
+    client.create("views").await?;
+    for page in 0..30 {
+        client.propose("views", Command::Add(format!("page-{page}"), page)).await?;
+    }
+    cluster.until(|health| health.ranges().count() >= 3).await;
+    cluster.stop_host(NodeId(1)).await;
+    assert_eq!(client.query("views", "page-7".into()).await?, 7);
+    Ok(())
+}
+
+fn add(key: &str, amount: u64) -> Command {
+    Command::Add(key.to_owned(), amount)
+}
+
+fn is_tidy(health: &Health) -> bool {
+    health.problems.is_empty() && health.hosts.iter().all(|host| host.unlisted == 0)
+}
+
+#[track_caller]
+fn assert_invalid<T: std::fmt::Debug>(result: Result<T, Error>, text: &str) {
+    assert!(matches!(&result, Err(Error::Invalid(reason)) if reason.contains(text)), "{result:?}");
+}
+
+#[tokio::test]
+async fn creation_and_deletion_are_safe_to_repeat_and_old_routes_follow_the_name()
+-> Result<(), Failure> {
+    let cluster = LocalCluster::start(3, Settings::for_tests(), Counters::default).await?;
+    let (client, other) = (cluster.client(), cluster.host(NodeId(2)).ok_or("it runs")?.client());
+    assert_eq!(client.propose("a", add("x", 1)).await, Err(Error::NotFound("a".into())));
+    assert!(client.create_with("a", add("x", 5)).await?);
+    assert!(!other.create_with("a", add("x", 5)).await?);
+    assert_eq!(other.propose("a", add("x", 1)).await?, 6);
+    assert_eq!([client.delete("a").await?, client.delete("a").await?], [true, false]);
+    assert!(client.create("a").await?);
+    assert_eq!(other.query("a", "x".into()).await?, 0);
+    assert_eq!(other.list().await?, ["a"]);
+
+    assert_invalid(client.create("").await, "1 to 255 bytes");
+    assert_invalid(client.propose("a", Command::Keep(Span::default())).await, "with a key");
+    assert_invalid(client.query("a", "x".repeat(1025)).await, "at most 1024");
+    let metrics = cluster.until(is_tidy).await.to_prometheus();
+    assert!(metrics.contains("jangada_shards_ranges{shard=\"a\"} 1\n"), "{metrics}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_backup_amid_splits_is_restored_by_name_and_a_damaged_one_is_refused()
+-> Result<(), Failure> {
+    let settings = Settings { range_bytes_max: 1000, ..Settings::for_tests() };
+    let cluster = LocalCluster::start(4, settings, Counters::default).await?;
+    let client = cluster.client();
+    client.create("a").await?;
+    for number in 0..40 {
+        client.propose("a", add(&number.to_string(), number)).await?;
+    }
+    cluster.until(|health| health.ranges().count() > 1).await;
+    let mut backup = Cursor::new(Vec::new());
+    let bytes = client.backup("a", &mut backup).await? as usize;
+    let backup = &backup.get_ref()[..bytes];
+    client.propose("a", add("7", 100)).await?;
+
+    let mut flipped = backup.to_vec();
+    flipped[bytes - 10] ^= 1;
+    assert_invalid(client.restore("b", Cursor::new(flipped)).await, "no group was created");
+    assert_invalid(client.restore("b", Cursor::new(&backup[..bytes - 1])).await, "truncated");
+    assert_invalid(client.restore("a", Cursor::new(backup)).await, "exists");
+    assert_eq!(client.list().await?, ["a"]);
+
+    client.restore("b", Cursor::new(backup)).await?;
+    assert_eq!(client.query("a", "7".into()).await?, 107);
+    client.delete("a").await?;
+    client.restore("a", Cursor::new(backup)).await?;
+    cluster.until(is_tidy).await;
+    for (name, number) in ["a", "b"].into_iter().flat_map(|name| (0..40).map(move |n| (name, n))) {
+        assert_eq!(client.query(name, number.to_string()).await?, number);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_running_and_a_dead_founder_are_replaced_with_their_votes() -> Result<(), Failure> {
+    let mut cluster = LocalCluster::start(3, Settings::for_tests(), Counters::default).await?;
+    let client = cluster.client().with_timeout(Duration::from_secs(120));
+    for name in ["a", "b", "c", "d"] {
+        client.create_with(name, add("x", 1)).await?;
+    }
+    assert_invalid(client.remove_host(NodeId(1)).await, "add and start another host");
+    assert_invalid(client.drain(NodeId(9)).await, "9");
+    cluster.add_host().await?;
+    cluster.add_host().await?;
+    cluster.until(|health| health.hosts.iter().filter(|host| host.replicas > 0).count() == 5).await;
+    client.remove_host(NodeId(1)).await?;
+    cluster.host(NodeId(1)).ok_or("it was started")?.stopped().await;
+    cluster.stop_host(NodeId(1)).await;
+    cluster.stop_host(NodeId(2)).await;
+    client.remove_host(NodeId(2)).await?;
+    client.remove_host(NodeId(2)).await?;
+    let health = cluster.until(is_tidy).await;
+    assert!(health.hosts.iter().all(|host| host.is_voter && host.replicas == 4), "{health}");
+    assert_eq!(client.propose("d", add("x", 1)).await?, 2);
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_continues_a_range()
+-> Result<(), Failure> {
+    let mut cluster = LocalCluster::start(3, Settings::for_tests(), Counters::default).await?;
+    let (last, client) = (NodeId(3), cluster.client());
+    client.create_with("a", add("x", 1)).await?;
+    let health =
+        cluster.until(|health| is_tidy(health) && health.ranges().any(|own| own.lag() == 0)).await;
+    let range = health.shards[0].ranges[0].group;
+    assert_invalid(client.force_range(range, last).await, "recovers by itself");
+    for id in 1..=3 {
+        cluster.stop_host(NodeId(id)).await;
+    }
+    cluster.start_host(last).await?;
+    let client = Client::<Counters>::new([cluster.address(last)]);
+    let problems = client.health().await?.problems.join("\n");
+    for problem in ["the directory has no leader", "host 2 does not", "of \"a\" has no leader"] {
+        assert!(problems.contains(problem), "{problems}");
+    }
+    client.force_range(range, last).await?;
+    assert_eq!(client.propose("a", add("x", 1)).await?, 2);
+    Ok(())
+}

@@ -1,0 +1,186 @@
+//! The port for clients: TLS, strangers, large messages and the limiter.
+
+use std::io::Cursor;
+use std::net::TcpListener;
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::{SinkExt, StreamExt};
+use jangada::{Config, Context, NodeId, StateMachine};
+use jangada_shards::{
+    Client, Error, HostBuilder, KeyPair, Limits, LocalCluster, REQUEST_BYTES_MAX, Settings, Shard,
+    Tls, TlsError, Whole,
+};
+use jangada_tls::Authorities;
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpStream;
+use tokio_tungstenite::client_async;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
+
+use crate::{Failure, assert_invalid, is_tidy};
+
+/// Appends texts, and answers with as many of its first bytes as are asked for.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Text(String);
+
+impl StateMachine for Text {
+    type Command = String;
+    type Reply = ();
+
+    fn apply(&mut self, text: String, _: &Context) {
+        assert_ne!(text, "poison");
+        self.0 += &text;
+    }
+}
+
+impl Shard for Text {
+    type Layout = Whole;
+    type Query = usize;
+    type Answer = String;
+
+    fn query(&self, bytes: usize) -> String {
+        self.0[..bytes].to_owned()
+    }
+}
+
+fn pair(folder: &Path, name: &str) -> KeyPair {
+    let certificate = folder.join(format!("{name}.pem"));
+    KeyPair { certificate, key: folder.join(format!("{name}-key.pem")) }
+}
+
+fn secure(host: HostBuilder, folder: &Path) -> Result<HostBuilder, TlsError> {
+    let as_client = Tls::open(pair(folder, "h1-client"), folder.join("ca.pem"))?;
+    Ok(host.tls(pair(folder, "h1-server"), as_client))
+}
+
+fn connect<S: Shard>(address: &str, folder: &Path) -> Result<Client<S>, TlsError> {
+    let tls = Tls::open(pair(folder, "shop-client"), folder.join("ca.pem"))?;
+    Ok(Client::with_tls([address], tls))
+}
+
+/// The founders of a cluster, each with its address for clients.
+fn founders(count: u64, folder: &Path) -> Vec<(HostBuilder, String)> {
+    let bind = |_| {
+        let socket = TcpListener::bind("127.0.0.1:0").unwrap();
+        (socket.local_addr().unwrap().to_string(), socket)
+    };
+    let (addresses, sockets): (Vec<_>, Vec<_>) = (0..count).map(bind).unzip();
+    let founder = |(id, socket): (u64, _)| {
+        let peers = Config::builder(NodeId(id), folder.join(id.to_string()));
+        let peers = peers.members((1..).map(NodeId).zip(&addresses)).listener(socket);
+        let (address, socket) = bind(0);
+        (
+            HostBuilder::new(peers, &address).listener(socket).settings(Settings::for_tests()),
+            address,
+        )
+    };
+    (1..).zip(sockets).map(founder).collect()
+}
+
+#[tokio::test]
+async fn with_tls_hosts_reach_each_other_and_strangers_are_refused() -> Result<(), Failure> {
+    let folder = tempfile::tempdir()?;
+    let [own, foreign] = ["own", "foreign"].map(|name| folder.path().join(name));
+    for directory in [own.clone(), foreign.clone()] {
+        let authorities = Authorities { directory, days: 1, renew: false };
+        authorities.create()?;
+        authorities.member("h1", &[])?;
+        authorities.client("h1").and(authorities.client("shop"))?;
+    }
+    let mut hosts = Vec::new();
+    for (host, address) in founders(2, folder.path()) {
+        hosts.push((secure(host, &own)?.start(Text::default).await?, address));
+    }
+    let address = &hosts[0].1;
+    let client = connect::<Text>(address, &own)?;
+    client.create_with("a", "secret".into()).await?;
+    let surveyed = async {
+        while !client.health().await.is_ok_and(|all| all.hosts.iter().all(|host| host.is_up)) {}
+    };
+    tokio::time::timeout(Duration::from_secs(120), surveyed).await?;
+
+    let unknown = Tls::open(pair(&foreign, "shop-client"), own.join("ca.pem"))?;
+    let strangers = [
+        Client::<Text>::new([address]),
+        Client::with_tls([address], unknown),
+        connect(address, &foreign)?,
+    ];
+    for stranger in strangers {
+        let refused = stranger.with_timeout(Duration::from_secs(1)).query("a", 6).await;
+        assert!(matches!(refused, Err(Error::Unavailable(_))), "{refused:?}");
+    }
+    assert_eq!(client.query("a", 6).await?, "secret");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_malformed_message_ends_only_its_connection() -> Result<(), Failure> {
+    let cluster = LocalCluster::start(1, Settings::for_tests(), Text::default).await?;
+    let (client, address) = (cluster.client(), cluster.address(NodeId(1)));
+    client.create_with("a", "text".into()).await?;
+    let url = format!("ws://{address}/jangada-shards/1");
+    for messages in [
+        vec![Message::binary("no request")],
+        vec![Message::binary(vec![0; 33 << 10])],
+        vec![Message::text("5000000")],
+        vec![Message::text("2"), Message::binary("more than that")],
+    ] {
+        let (mut socket, _) = client_async(&url, TcpStream::connect(&address).await?).await?;
+        for message in messages {
+            drop(socket.send(message).await);
+        }
+        let mut received =
+            socket.take(10).filter(|own| std::future::ready(!matches!(own, Ok(Message::Ping(_)))));
+        assert!(matches!(received.next().await, Some(Err(_))));
+    }
+    let mut of_a_page = url.into_client_request()?;
+    of_a_page.headers_mut().insert("origin", "http://example.org".parse()?);
+    assert!(client_async(of_a_page, TcpStream::connect(&address).await?).await.is_err());
+    assert_invalid(client.query("a", 5).await, "panicked");
+    assert_invalid(
+        Client::<crate::Counters>::new([address]).propose("a", crate::add("x", 1)).await,
+        "same types",
+    );
+    assert_eq!(client.query("a", 4).await?, "text");
+    Ok(())
+}
+
+#[tokio::test]
+async fn large_requests_and_answers_wait_for_the_least_memory() -> Result<(), Failure> {
+    let folder = tempfile::tempdir()?;
+    let (host, address) = founders(1, folder.path()).remove(0);
+    let host = host.limits(Limits::least()).start(Text::default).await?;
+    let client = Client::<Text>::new([address]).with_timeout(Duration::from_secs(120));
+    client.create("a").await?;
+    assert_invalid(client.propose("a", "x".repeat(REQUEST_BYTES_MAX)).await, "divide");
+    try_join_all((0..5).map(|_| client.propose("a", "x".repeat(1 << 20)))).await?;
+    let answers = try_join_all((0..8).map(|_| client.query("a", 5 << 20))).await?;
+    assert!(answers.iter().all(|answer| answer.len() == 5 << 20));
+    try_join_all((0..2000).map(|_| client.query("a", 1))).await?;
+    let metrics = host.metrics();
+    let waits = metrics.split_once("limit_waits_total{resource=\"response_bytes\"} ");
+    assert!(waits.is_some_and(|(_, count)| !count.starts_with('0')), "{metrics}");
+
+    let mut backup = Cursor::new(Vec::new());
+    client.backup("a", &mut backup).await?;
+    client.restore("b", Cursor::new(backup.into_inner())).await?;
+    assert_eq!(client.query("b", 5 << 20).await?.len(), 5 << 20);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_shard_whose_replicas_panic_is_shown_and_can_be_deleted() -> Result<(), Failure> {
+    let cluster = LocalCluster::start(3, Settings::for_tests(), Text::default).await?;
+    let client = cluster.client().with_timeout(Duration::from_secs(120));
+    try_join_all(["sick", "sound"].map(|name| client.create(name))).await?;
+    tokio::select! {
+        reply = client.propose("sick", "poison".into()) => panic!("{reply:?}"),
+        _ = cluster.until(|health| health.problems.concat().contains("of \"sick\" is Failed")) => {}
+    }
+    client.propose("sound", "text".into()).await?;
+    assert!(client.delete("sick").await?);
+    cluster.until(is_tidy).await;
+    Ok(())
+}
