@@ -225,6 +225,12 @@ fn bench_groups_measures_a_restart_a_load_and_the_loss_of_a_host() {
 }
 
 #[test]
+fn bench_groups_measures_writes_through_the_client_of_the_shards() {
+    let figure = twelve_groups(&["--scenario=client", "--window=1s"]);
+    assert!(figure("CPU for a write, us") > 0.0 && figure("leaders on a host, most") > 0.0);
+}
+
+#[test]
 fn bench_groups_fills_the_log_with_the_requested_bytes() {
     let figure = twelve_groups(&["--scenario=log", "--log-writes=20MiB", "--window=50ms"]);
     assert!(figure("appended to a log, MiB") >= 20.0);

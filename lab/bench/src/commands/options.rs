@@ -247,13 +247,14 @@ Examples:
 Scenarios:
   costs  CPU, memory, threads, descriptors and disk, idle and under load; the
          time until all groups are back after a restart and after kill -9
+  client CPU and memory of 256 shards, written through their client over TCP
   log    the size of the log while 10 groups write and all others are idle
   slow   the other groups' writes while one group's apply takes --stall
 
 Each run starts three hosts with default settings in a temporary folder in
 --dir. Every group is a counter with a member on each host. The clients run at
 the leaders, and write commands of 128 B. By default, costs measures 1, 16, 256
-and 1000 groups, and the other scenarios 1000. The scenario log needs 4 GB of
+and 1000 groups, and log and slow 1000. The scenario log needs 4 GB of
 disk. The source of the host for --dragonboat is in lab/bench/dragonboat.")]
     Groups(Groups),
     /// Run one host for 'jangada bench groups'.
@@ -345,8 +346,8 @@ pub(super) struct Groups {
     /// Directory on the disk to measure
     #[arg(long, default_value = ".")]
     pub(super) dir: PathBuf,
-    /// The first of three ports
-    #[arg(long, default_value_t = 5479, value_parser = clap::value_parser!(u16).range(1..=65_533))]
+    /// The first of six ports
+    #[arg(long, default_value_t = 5479, value_parser = clap::value_parser!(u16).range(1..=65_530))]
     pub(super) base_port: u16,
 }
 
@@ -354,6 +355,7 @@ pub(super) struct Groups {
 #[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
 pub(super) enum GroupScenario {
     Costs,
+    Client,
     Log,
     Slow,
 }
@@ -372,6 +374,9 @@ pub(super) struct GroupsHost {
     /// Run the state machines on workers
     #[arg(long)]
     pub(super) workers: bool,
+    /// Run a sharded service with its client
+    #[arg(long)]
+    pub(super) shards: bool,
 }
 
 /// Options of the commands that always start their own clusters, of Jangada and of etcd.

@@ -43,24 +43,30 @@ pub(crate) struct HostSettings<'a> {
 /// Runs a host, and answers the requests on standard input until that ends.
 pub(crate) fn run_host(settings: &HostSettings<'_>) -> Result<(), BenchError> {
     block_on(async {
-        // Read without a thread, so that the benchmark adds only its main thread to the library's.
-        let input = io::stdin().as_fd().try_clone_to_owned();
-        let input = input.and_then(pipe::Receiver::from_owned_fd).map_err(|error| {
-            failed("the input is no pipe; run 'jangada bench groups' instead", error)
-        })?;
-        let mut lines = BufReader::new(input).lines();
         let mut host = Host::start(settings).await?;
-        while let Some(line) = lines.next_line().await? {
-            let request = serde_json::from_str(&line);
-            let request = request.map_err(|error| failed("the request is invalid", error))?;
-            let reply = host.serve(request).await?;
-            writeln!(io::stdout().lock(), "{}", serde_json::json!(reply))?;
-        }
-        Ok(())
+        answer_requests(async |request| host.serve(request).await).await
     })
 }
 
-fn failed(what: &str, error: impl Display) -> BenchError {
+pub(super) async fn answer_requests(
+    mut serve: impl AsyncFnMut(Request) -> Result<Reply, BenchError>,
+) -> Result<(), BenchError> {
+    // Read without a thread, so that the benchmark adds only its main thread to the library's.
+    let input = io::stdin().as_fd().try_clone_to_owned();
+    let input = input.and_then(pipe::Receiver::from_owned_fd).map_err(|error| {
+        failed("the input is no pipe; run 'jangada bench groups' instead", error)
+    })?;
+    let mut lines = BufReader::new(input).lines();
+    while let Some(line) = lines.next_line().await? {
+        let request = serde_json::from_str(&line);
+        let request = request.map_err(|error| failed("the request is invalid", error))?;
+        let reply = serve(request).await?;
+        writeln!(io::stdout().lock(), "{}", serde_json::json!(reply))?;
+    }
+    Ok(())
+}
+
+pub(super) fn failed(what: &str, error: impl Display) -> BenchError {
     BenchError::Failed(format!("{what}: {error}"))
 }
 
@@ -117,15 +123,27 @@ struct Host {
 
 /// What the clients of one host share.
 #[derive(Default)]
-struct Tally {
+pub(super) struct Tally {
     writes: Cell<u64>,
     failures: Cell<u64>,
     /// `None` before the first write, so that it does not count as the memory of an idle host.
     latencies: RefCell<Option<Recorder>>,
-    is_stopped: Cell<bool>,
+    pub(super) is_stopped: Cell<bool>,
 }
 
-fn host_ids() -> impl Iterator<Item = NodeId> {
+impl Tally {
+    /// Adds the counters to a reply, and the latencies if they were asked for.
+    pub(super) fn complete(&self, request: Request, mut reply: Reply) -> Reply {
+        if let (Request::Latencies, Some(recorder)) = (request, &mut *self.latencies.borrow_mut()) {
+            reply.latencies = recorder.take_counts();
+        }
+        reply.cpu_us = u64::try_from(cpu::process().as_micros()).unwrap_or(u64::MAX);
+        (reply.writes, reply.failures) = (self.writes.get(), self.failures.get());
+        reply
+    }
+}
+
+pub(super) fn host_ids() -> impl Iterator<Item = NodeId> {
     (1..=HOSTS).map(|id| NodeId(id.into()))
 }
 
@@ -158,7 +176,7 @@ impl Host {
             Request::Create => self.create().await?,
             Request::Read => self.read_all().await?,
             Request::Elect { without } => self.await_leaders(Some(NodeId(without))).await,
-            Request::Count => {}
+            Request::Count | Request::Latencies => {}
             Request::Leaders => {
                 for (group, handle) in &self.members {
                     reply.leaders += u64::from(self.leader(*group) == Some(self.id));
@@ -169,11 +187,6 @@ impl Host {
             Request::Stop => {
                 self.tally.is_stopped.set(true);
                 std::mem::take(&mut self.clients).join_all().await;
-            }
-            Request::Latencies => {
-                if let Some(recorder) = &mut *self.tally.latencies.borrow_mut() {
-                    reply.latencies = recorder.take_counts();
-                }
             }
             Request::Log => {
                 let metrics = self.node.metrics();
@@ -188,9 +201,7 @@ impl Host {
                 }
             }
         }
-        reply.cpu_us = u64::try_from(cpu::process().as_micros()).unwrap_or(u64::MAX);
-        (reply.writes, reply.failures) = (self.tally.writes.get(), self.tally.failures.get());
-        Ok(reply)
+        Ok(self.tally.complete(request, reply))
     }
 
     /// Creates every third group. Each host is thus the first leader of a third of them.
@@ -250,7 +261,9 @@ impl Host {
         for number in 0..load.clients {
             let (group, handle) = &self.members[load.first_group + number % load.groups];
             if self.leader(*group) == Some(self.id) {
-                let client = write(handle.clone(), load.command_bytes, Rc::clone(&self.tally));
+                let handle = handle.clone();
+                let propose = async move |command: &[u8]| handle.propose(command).await.is_ok();
+                let client = write(propose, load.command_bytes, Rc::clone(&self.tally));
                 self.clients.spawn_local(client);
             }
         }
@@ -273,12 +286,16 @@ async fn create_groups(groups: raw::Groups<Counter>, count: usize) -> Result<(),
 }
 
 /// One client, which proposes one command after the other.
-async fn write(handle: raw::Handle<Counter>, command_bytes: usize, tally: Rc<Tally>) {
+pub(super) async fn write(
+    propose: impl AsyncFn(&[u8]) -> bool,
+    command_bytes: usize,
+    tally: Rc<Tally>,
+) {
     let mut command = vec![0; command_bytes];
     fastrand::fill(&mut command);
     let mut began = Instant::now();
     while !tally.is_stopped.get() {
-        if handle.propose(&command).await.is_err() {
+        if !propose(&command).await {
             tally.failures.set(tally.failures.get() + 1);
             sleep(RETRY_PAUSE).await;
             began = Instant::now();

@@ -1,12 +1,13 @@
 //! Many Raft groups on three host processes, which run on Jangada or on dragonboat.
 //!
-//! Each host has a member of every group, and runs the clients of the groups that it leads. No
-//! client protocol is thus measured, but the hosts' CPU time includes that of the clients. This
-//! module only sends the hosts requests, and reads from `/proc` what they use.
+//! Each host has a member of every group, and runs the clients of the groups that it leads. Only
+//! `shards` has a client protocol, but the hosts' CPU time always includes that of the clients.
+//! This module only sends the hosts requests, and reads from `/proc` what they use.
 
 mod host;
 mod processes;
 mod protocol;
+mod shards;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -20,6 +21,7 @@ use crate::process;
 pub(crate) use host::{HostSettings, run_host};
 use processes::{HostProcess, Hosts};
 use protocol::{Load, Reply, Request};
+pub(crate) use shards::run_shard_host;
 
 /// The size of a command in bytes.
 const COMMAND_BYTES: usize = 128;
@@ -50,6 +52,8 @@ pub(crate) enum Program<'a> {
     Jangada,
     /// This program, with state machines on workers.
     JangadaOnWorkers,
+    /// This program, as a sharded service with its client.
+    Shards,
     /// A build of `lab/bench/dragonboat`.
     Dragonboat(&'a Path),
 }
@@ -101,6 +105,17 @@ pub(crate) fn costs(
     figures.extend(loaded(&mut hosts, settings)?);
     figures.push(("all are led after kill -9, ms", milliseconds(failover(&mut hosts, settings)?)));
     Ok(figures)
+}
+
+/// Measures only what the groups cost while idle and under load.
+pub(crate) fn running_costs(
+    program: Program<'_>,
+    settings: &Settings,
+    parent: &Path,
+) -> Result<Figures, BenchError> {
+    let folder = Workspace::make(parent)?;
+    let mut hosts = create(program, settings, &folder.path)?;
+    Ok([idle(&mut hosts, settings)?, loaded(&mut hosts, settings)?].concat())
 }
 
 /// Appends at least `bytes` to each host's log in a few groups, while the others are idle. Measures

@@ -31,10 +31,11 @@ impl HostProcess {
     ) -> Result<HostProcess, BenchError> {
         let mut command = match program {
             Program::Dragonboat(path) => Command::new(path),
-            Program::Jangada | Program::JangadaOnWorkers => {
+            Program::Jangada | Program::JangadaOnWorkers | Program::Shards => {
                 let mut command = Command::new(own_program()?);
                 command.args(["bench", "groups-host"]);
                 command.args((program == Program::JangadaOnWorkers).then_some("--workers"));
+                command.args((program == Program::Shards).then_some("--shards"));
                 command
             }
         };
