@@ -265,6 +265,14 @@ fn a_range_that_was_forced_back_is_repaired_and_does_not_regain_its_neighbours_k
 }
 
 #[test]
+fn a_report_from_before_a_split_does_not_cause_that_split_again() {
+    let mut cluster = Cluster::new(3, &[0, 0]);
+    let old = &mut cluster.ranges[0];
+    (old.bytes, old.split_key) = (SETTINGS.range_bytes_max + 1, old.header.span.end.take());
+    assert_eq!(cluster.plan(), []);
+}
+
+#[test]
 fn an_abandoned_move_is_withdrawn() {
     let mut cluster = Cluster::new(3, &[0]);
     cluster.ranges[0].is_moving = true;

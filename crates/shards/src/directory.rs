@@ -428,6 +428,8 @@ impl Directory {
     fn record(&mut self, mut range: Descriptor) {
         let round = self.round;
         range.header.span = self.span_within_neighbour(&range.header);
+        // A split outside the span would change nothing, and so would be repeated for ever.
+        range.split_key.take_if(|key| !range.header.span.has(key));
         let is_led = self.ranges.get(&range.group).is_some_and(|entry| self.is_led(&entry.range));
         let Some(entry) = self.ranges.get_mut(&range.group) else {
             // A restored group has the header of its backup until it is claimed.

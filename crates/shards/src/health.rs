@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Write};
 
-use jangada::{
-    ClusterMember, GroupId, GroupState, GroupStatus, Index, MemberRole, NodeId, Status, Term,
-};
+use jangada::{GroupId, GroupState, GroupStatus, Index, NodeId, Status, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::balancer::{Settings, shares};
@@ -109,7 +107,7 @@ impl Health {
     pub(crate) fn of(
         directory: &Directory,
         directory_has_leader: bool,
-        members: &[ClusterMember],
+        votes: &BTreeMap<NodeId, bool>,
         surveys: &BTreeMap<NodeId, Survey>,
         settings: &Settings,
     ) -> Health {
@@ -125,7 +123,7 @@ impl Health {
             *loads.entry(host).or_default() += share;
         }
         let ranges = || shards.iter().flat_map(|shard| &shard.ranges);
-        let hosts = members.iter().map(|&ClusterMember { id, role, .. }| {
+        let hosts = votes.iter().map(|(&id, &is_voter)| {
             let report = directory.report_of(id).cloned().unwrap_or_default();
             let groups = surveys.get(&id).into_iter().flat_map(Survey::keys);
             let replicas = ranges().flat_map(|range| &range.replicas);
@@ -134,7 +132,7 @@ impl Health {
                 address: report.address,
                 zone: report.zone,
                 is_up: surveys.contains_key(&id),
-                is_voter: role == MemberRole::Voter,
+                is_voter,
                 is_full: report.is_full,
                 is_draining: directory.is_draining(id),
                 replicas: replicas.filter(|replica| replica.host == id).count() as u64,
@@ -165,7 +163,7 @@ impl Health {
         if !self.directory_has_leader {
             problems.push("the directory has no leader; start a majority of its voters".into());
         }
-        for HostHealth { id, is_up, is_full, .. } in &self.hosts {
+        for HostHealth { id: NodeId(id), is_up, is_full, .. } in &self.hosts {
             problems.extend((!is_up).then(|| format!("host {id} does not answer")));
             problems.extend(is_full.then(|| format!("the disk of host {id} is full")));
         }
@@ -183,8 +181,8 @@ impl Health {
                 for replica in range.replicas.iter().filter(|replica| is_up(replica.host)) {
                     match &replica.state {
                         Some(GroupState::Running) => {}
-                        Some(state) => add(format!("is {state:?} on host {}", replica.host)),
-                        None => add(format!("is missing on host {}", replica.host)),
+                        Some(state) => add(format!("is {state:?} on host {}", replica.host.0)),
+                        None => add(format!("is missing on host {}", replica.host.0)),
                     }
                 }
             }
@@ -204,7 +202,7 @@ impl Health {
             expose(&mut text, name, help, [(String::new(), value)]);
         }
         for (name, help, value) in HOST_METRICS {
-            let series = |host: &HostHealth| (format!("{{host=\"{}\"}}", host.id), value(host));
+            let series = |host: &HostHealth| (format!("{{host=\"{}\"}}", host.id.0), value(host));
             expose(&mut text, name, help, self.hosts.iter().map(series));
         }
         for (name, help, value) in SHARD_METRICS {
@@ -301,20 +299,23 @@ impl RangeHealth {
 
 impl Display for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "host  address                zone        state     replicas  leaders")?;
+        writeln!(f, "host  address                zone        state     votes  replicas  leaders")?;
         for host @ HostHealth { id, address, zone, replicas, leaders, .. } in &self.hosts {
             let state = match (host.is_up, host.is_draining) {
                 (false, _) => "down",
                 (true, true) => "draining",
                 (true, false) => "up",
             };
-            writeln!(f, "{:<5} {address:<22} {zone:<11} {state:<9} {replicas:<9} {leaders}", id.0)?;
+            let votes = if host.is_voter { "yes" } else { "no" };
+            write!(f, "{:<5} {address:<22} {zone:<11} {state:<9} ", id.0)?;
+            writeln!(f, "{votes:<6} {replicas:<9} {leaders}")?;
         }
         write!(f, "\nshard            range             hosts      leader  lag   keys")?;
         for ShardHealth { name, ranges, .. } in &self.shards {
             for range @ RangeHealth { group, span, .. } in ranges {
-                let hosts = Vec::from_iter(range.hosts().iter().map(NodeId::to_string)).join(",");
-                let leader = range.leader.map_or("-".to_owned(), |leader| leader.to_string());
+                let hosts =
+                    Vec::from_iter(range.hosts().iter().map(|host| host.0.to_string())).join(",");
+                let leader = range.leader.map_or("-".to_owned(), |leader| leader.0.to_string());
                 let lag = range.lag();
                 write!(f, "\n{name:<16} {group}  {hosts:<10} {leader:<7} {lag:<5} {span:?}")?;
             }

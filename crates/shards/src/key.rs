@@ -53,7 +53,11 @@ impl AsRef<[u8]> for Key {
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\"", self.0.escape_ascii())
+        // No text begins with a zero, but nearly every number does.
+        match self.as_u64().filter(|_| self.0[0] == 0) {
+            Some(number) => write!(f, "{number}"),
+            None => write!(f, "\"{}\"", self.0.escape_ascii()),
+        }
     }
 }
 

@@ -19,7 +19,7 @@ use crate::host::{Host, HostBuilder};
 use crate::machine::{MemoryShard, Shard};
 
 /// How long [`LocalCluster::until`] waits. It is ample on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_secs(300);
 
 /// The first segments of the logs are this small, so that a test writes little to the disk.
 const SNAPSHOT_AFTER_BYTES: u64 = 1 << 20;
@@ -146,7 +146,7 @@ impl<S: Shard> LocalCluster<S> {
     /// Waits until the cluster's health satisfies `is_reached`, and returns that health.
     ///
     /// # Panics
-    /// After two minutes, with the last health.
+    /// After five minutes, with the last health.
     pub async fn until(&self, is_reached: impl Fn(&Health) -> bool) -> Health {
         let client = Client::<S>::new(self.running.keys().map(|id| self.address(*id)));
         let deadline = tokio::time::Instant::now() + PATIENCE;

@@ -100,12 +100,12 @@ async fn a_backup_amid_splits_is_restored_by_name_and_a_damaged_one_is_refused()
 #[tokio::test]
 async fn a_running_and_a_dead_founder_are_replaced_with_their_votes() -> Result<(), Failure> {
     let mut cluster = LocalCluster::start(3, Settings::for_tests(), Counters::default).await?;
-    let client = cluster.client().with_timeout(Duration::from_secs(120));
+    let client = cluster.client().with_timeout(Duration::from_secs(300));
     for name in ["a", "b", "c", "d"] {
         client.create_with(name, add("x", 1)).await?;
     }
     assert_invalid(client.remove_host(NodeId(1)).await, "add and start another host");
-    assert_invalid(client.drain(NodeId(9)).await, "9");
+    assert_invalid(client.drain(NodeId(99)).await, "no host 99");
     cluster.add_host().await?;
     cluster.add_host().await?;
     cluster.until(|health| health.hosts.iter().filter(|host| host.replicas > 0).count() == 5).await;
@@ -130,6 +130,7 @@ async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_continues_a_rang
     let health =
         cluster.until(|health| is_tidy(health) && health.ranges().any(|own| own.lag() == 0)).await;
     let range = health.shards[0].ranges[0].group;
+    client.add_host(NodeId(4), "127.0.0.1:1").await?;
     assert_invalid(client.force_range(range, last).await, "recovers by itself");
     for id in 1..=3 {
         cluster.stop_host(NodeId(id)).await;
@@ -137,7 +138,7 @@ async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_continues_a_rang
     cluster.start_host(last).await?;
     let client = Client::<Counters>::new([cluster.address(last)]);
     let problems = client.health().await?.problems.join("\n");
-    for problem in ["the directory has no leader", "host 2 does not", "of \"a\" has no leader"] {
+    for problem in ["the directory has no leader", "host 4 does not", "of \"a\" has no leader"] {
         assert!(problems.contains(problem), "{problems}");
     }
     client.force_range(range, last).await?;

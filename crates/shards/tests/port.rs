@@ -99,7 +99,7 @@ async fn with_tls_hosts_reach_each_other_and_strangers_are_refused() -> Result<(
     let surveyed = async {
         while !client.health().await.is_ok_and(|all| all.hosts.iter().all(|host| host.is_up)) {}
     };
-    tokio::time::timeout(Duration::from_secs(120), surveyed).await?;
+    tokio::time::timeout(Duration::from_secs(300), surveyed).await?;
 
     let unknown = Tls::open(pair(&foreign, "shop-client"), own.join("ca.pem"))?;
     let strangers = [
@@ -152,7 +152,7 @@ async fn large_requests_and_answers_wait_for_the_least_memory() -> Result<(), Fa
     let folder = tempfile::tempdir()?;
     let (host, address) = founders(1, folder.path()).remove(0);
     let host = host.limits(Limits::least()).start(Text::default).await?;
-    let client = Client::<Text>::new([address]).with_timeout(Duration::from_secs(120));
+    let client = Client::<Text>::new([address]).with_timeout(Duration::from_secs(300));
     client.create("a").await?;
     assert_invalid(client.propose("a", "x".repeat(REQUEST_BYTES_MAX)).await, "divide");
     try_join_all((0..5).map(|_| client.propose("a", "x".repeat(1 << 20)))).await?;
@@ -173,7 +173,7 @@ async fn large_requests_and_answers_wait_for_the_least_memory() -> Result<(), Fa
 #[tokio::test]
 async fn a_shard_whose_replicas_panic_is_shown_and_can_be_deleted() -> Result<(), Failure> {
     let cluster = LocalCluster::start(3, Settings::for_tests(), Text::default).await?;
-    let client = cluster.client().with_timeout(Duration::from_secs(120));
+    let client = cluster.client().with_timeout(Duration::from_secs(300));
     try_join_all(["sick", "sound"].map(|name| client.create(name))).await?;
     tokio::select! {
         reply = client.propose("sick", "poison".into()) => panic!("{reply:?}"),

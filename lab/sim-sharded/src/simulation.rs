@@ -158,7 +158,7 @@ impl ShardSimulation {
                     let seen = format!(
                         "after a split at {border:?}, {} gives {}, and without the split {}; check \
                          that `keep` drops exactly the other keys, and that each request uses only \
-                         the state of its own key",
+                         the state of the key from `command_key` or `query_key`",
                         whole.describe(request),
                         got.text,
                         expected.text

@@ -137,3 +137,11 @@ mutants:
   - file: crates/shards/src/balancer.rs
     before: "zone(**other) == zone(host)"
     after: "zone(**other) == zone(host) && false"
+
+- name: split_is_repeated_at_its_old_border
+  bug: A late report makes the balancer split a range at its end, in every round
+  finders: [sharded world]
+  edits:
+  - file: crates/shards/src/directory.rs
+    before: range.split_key.take_if(|key| !range.header.span.has(key));
+    after: ""

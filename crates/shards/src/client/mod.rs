@@ -135,7 +135,8 @@ impl<S: Shard> Client<S> {
     /// Writes a backup of a shard, and returns its size in bytes. It holds every command that was
     /// acknowledged before this call. Each range is copied at a moment of its own.
     ///
-    /// The calling task writes to `to`, 1 MiB at a time. Sync a file afterwards.
+    /// The calling task writes to `to`, 1 MiB at a time. Sync a file afterwards. After an error,
+    /// the output is useless, and a restore refuses it.
     pub async fn backup(
         &self,
         shard: &str,

@@ -172,7 +172,15 @@ impl Routes {
             attempts.failures =
                 range.route().hosts.iter().position(|own| own.id == host.id).unwrap_or(0);
         }
-        (response.result, host)
+        let named = |reason| {
+            format!("range {} does not serve; on host {}: {reason}", route.group, host.id.0)
+        };
+        let result = response.result.map_err(|error| match error {
+            Error::Unavailable(reason) => Error::Unavailable(named(reason)),
+            Error::InDoubt(reason) => Error::InDoubt(named(reason)),
+            other => other,
+        });
+        (result, host)
     }
 
     /// Pauses after a failed attempt. Once all known hosts have failed, looks the range up again.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use jangada::driver::HOST_ID_MAX;
-use jangada::{GroupError, GroupId, Index, MemberError, MemberRole, NodeId, ReadLevel};
+use jangada::net::is_secured;
+use jangada::{GroupError, GroupId, Handle, Index, MemberError, MemberRole, NodeId, ReadLevel};
 
 use super::Router;
 use crate::balancer::crowding;
@@ -22,16 +23,23 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 impl<S: Shard> Router<S> {
     /// Asks all hosts for their replicas. This needs no quorum of any group.
     pub(crate) async fn health(&self) -> Health {
-        let members = self.root.members();
-        let surveys = join_all(members.iter().map(|member| self.survey(member.id))).await;
-        let ids = members.iter().map(|member| member.id);
-        let surveys: BTreeMap<_, _> =
-            ids.zip(surveys).filter_map(|(id, survey)| Some((id, survey?))).collect();
         let has_leader = self.root.status().leader.is_some();
         let own = self.root.read_at(ReadLevel::AtLeast(Index(0)), |own, _| own.clone());
         let copy = self.directory();
         let own = own.await.ok().filter(|own| own.round >= copy.round);
-        Health::of(own.as_ref().unwrap_or(&copy), has_leader, &members, &surveys, &self.settings)
+        let directory = own.as_ref().unwrap_or(&copy);
+        // After a restart without a quorum, only the log knows the hosts, and not the applied
+        // state.
+        let members = self.root.raw().status().configuration;
+        let hosts = members
+            .voters
+            .iter()
+            .chain(&members.learners)
+            .map(|id| (*id, members.voters.contains(id)));
+        let hosts: BTreeMap<NodeId, bool> = hosts.collect();
+        let surveys = join_all(hosts.keys().map(|id| self.survey(*id))).await;
+        let surveys = hosts.keys().zip(surveys).filter_map(|(id, survey)| Some((*id, survey?)));
+        Health::of(directory, has_leader, &hosts, &surveys.collect(), &self.settings)
     }
 
     async fn survey(&self, host: NodeId) -> Option<Survey> {
@@ -54,7 +62,12 @@ impl<S: Shard> Router<S> {
 
     pub(super) async fn add_host(&self, host: NodeId, address: String) -> Result<Served, Error> {
         if !(NodeId(1)..=HOST_ID_MAX).contains(&host) {
-            return Err(Error::Invalid(format!("a host's ID must be from 1 to {HOST_ID_MAX}")));
+            return Err(Error::Invalid(format!("a host's ID must be from 1 to {}", HOST_ID_MAX.0)));
+        }
+        if self.root.members().iter().any(|own| is_secured(&own.address) != is_secured(&address)) {
+            return Err(Error::invalid(
+                "the address must begin with https:// exactly if the peers use TLS",
+            ));
         }
         let is_added =
             || self.root.members().iter().any(|own| own.id == host && own.address == address);
@@ -66,9 +79,9 @@ impl<S: Shard> Router<S> {
 
     pub(super) async fn drain(&self, host: NodeId) -> Result<Served, Error> {
         if !self.is_member(host).await? {
-            return Err(Error::invalid(MemberError::Unknown(host)));
+            return Err(unknown(host));
         }
-        let replicas = self.settings.replicas;
+        let (NodeId(id), replicas) = (host, self.settings.replicas);
         if self.change(Change::Drain(host, replicas)).await? == Outcome::Refused {
             // A host that has just been added counts once it has reported.
             let copy = self.directory();
@@ -76,7 +89,7 @@ impl<S: Shard> Router<S> {
                 self.root.members().iter().any(|own| !copy.hosts.contains_key(&own.id));
             let kind = if is_awaited { Error::Unavailable } else { Error::Invalid };
             return Err(kind(format!(
-                "fewer than {replicas} hosts would remain without host {host}; add and start \
+                "fewer than {replicas} hosts would remain without host {id}; add and start \
                  another host first"
             )));
         }
@@ -93,7 +106,7 @@ impl<S: Shard> Router<S> {
         {
             0 => Ok(Served::Done),
             count => Err(Error::InDoubt(format!(
-                "host {host} is being drained, and has {count} replicas left; call again to go on \
+                "host {id} is being drained, and has {count} replicas left; call again to go on \
                  waiting"
             ))),
         }
@@ -101,7 +114,7 @@ impl<S: Shard> Router<S> {
 
     pub(super) async fn undrain(&self, host: NodeId) -> Result<Served, Error> {
         match self.change(Change::Undrain(host)).await? {
-            Outcome::Refused => Err(Error::invalid(MemberError::Unknown(host))),
+            Outcome::Refused => Err(unknown(host)),
             _ => Ok(Served::Done),
         }
     }
@@ -110,7 +123,7 @@ impl<S: Shard> Router<S> {
         if self.is_member(host).await? {
             self.drain(host).await?;
             let directory = self.read(Directory::clone).await.map_err(Error::with_doubt)?;
-            if let Some(successor) = self.next_voter(&directory) {
+            if let Some(NodeId(successor)) = self.next_voter(&directory) {
                 return Err(Error::InDoubt(format!("host {successor} must first become a voter")));
             }
         }
@@ -131,6 +144,12 @@ impl<S: Shard> Router<S> {
     }
 
     pub(super) async fn force(&self, group: GroupId) -> Result<Served, Error> {
+        // A range that has lost its quorum within a split waits for its new half.
+        let pending =
+            |range: Handle<_>| range.raw().status().applied_state.pending_split().cloned();
+        if let Some(split) = self.groups.get(group).ok().and_then(pending) {
+            drop(self.groups.force_single_member(GroupId(split.new_group)).await);
+        }
         match self.groups.force_single_member(group).await {
             Ok(()) => Ok(Served::Done),
             Err(GroupError::HasQuorum(_)) => Err(Error::Invalid(format!(
@@ -147,9 +166,14 @@ impl<S: Shard> Router<S> {
     }
 }
 
+fn unknown(NodeId(id): NodeId) -> Error {
+    Error::Invalid(format!("the cluster has no host {id}; the health lists its hosts"))
+}
+
 fn changed(result: Result<(), MemberError>) -> Result<Served, Error> {
     match result {
         Ok(()) => Ok(Served::Done),
+        Err(MemberError::Unknown(host)) => Err(unknown(host)),
         Err(error @ (MemberError::HasGroups { .. } | MemberError::GroupWithoutQuorum { .. })) => {
             Err(Error::in_doubt(error))
         }

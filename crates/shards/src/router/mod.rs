@@ -158,7 +158,7 @@ impl<S: Shard> Router<S> {
     async fn forward(&self, to: NodeId, request: Request) -> Response {
         let Contact { address, .. } = self.contact(to);
         if request.is_forwarded || address.is_empty() {
-            return Error::Unavailable(format!("the address of host {to} is not known")).into();
+            return Error::Unavailable(format!("the address of host {} is not known", to.0)).into();
         }
         self.counters.forwarded.fetch_add(1, Ordering::Relaxed);
         self.runtime.send(&address, Request { is_forwarded: true, ..request }).await
