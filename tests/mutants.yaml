@@ -503,7 +503,7 @@ mutants:
 
 - name: failure_needs_no_witness
   bug: A leader without a route takes healthy instances out of DNS
-  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  find: jangada sim --seed 0 --world health --members 3
   prints: DNS to name exactly the living instances
   edits:
   - file: crates/consul/src/leader/witnesses.rs
@@ -512,7 +512,7 @@ mutants:
 
 - name: removed_instance_stays_away
   bug: An instance that was removed during a cut never returns
-  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  find: jangada sim --seed 0 --world health --members 3
   prints: DNS to name exactly the living instances
   edits:
   - file: crates/consul/src/state/removals.rs
@@ -521,7 +521,7 @@ mutants:
 
 - name: health_has_no_reserve
   bug: A full quota freezes all statuses and sessions
-  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  find: jangada sim --seed 0 --world health --members 3
   prints: DNS to name exactly the living instances
   edits:
   - file: crates/consul/src/storage/transaction.rs
@@ -530,7 +530,7 @@ mutants:
 
 - name: agent_acknowledges_before_its_disk
   bug: An agent forgets a registration when it restarts
-  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  find: jangada sim --seed 0 --world health --members 3
   prints: DNS to name exactly the living instances
   edits:
   - file: crates/consul/src/agent/requests.rs
@@ -539,7 +539,7 @@ mutants:
 
 - name: session_outlives_its_host
   bug: A session does not depend on its agent's lease
-  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  find: jangada sim --seed 0 --world health --members 3
   prints: a dead host's sessions
   edits:
   - file: crates/consul/src/state/sessions.rs
@@ -548,7 +548,7 @@ mutants:
 
 - name: agent_renewal_skips_the_lease
   bug: An agent's renewal is acknowledged, but does not reach its lease
-  find: jangada sim --seed 0 --world health --members 3 --shrink 0
+  find: jangada sim --seed 0 --world health --members 3
   prints: a lock has one holder
   edits:
   - file: crates/consul/src/http/agents.rs
@@ -557,7 +557,7 @@ mutants:
 
 - name: compaction_forgets_deletions
   bug: A query misses a deletion that is compacted
-  find: jangada sim --seed 0 --world consul --members 3 --shrink 0
+  find: jangada sim --seed 0 --world consul --members 3
   prints: is violated
   edits:
   - file: crates/kv/src/data/deletions.rs
