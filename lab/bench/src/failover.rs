@@ -101,13 +101,14 @@ pub fn run(options: &Options, tell: impl Fn(&str)) -> Result<Report, BenchError>
 
 async fn drive(options: &Options, tell: impl Fn(&str)) -> Result<Report, BenchError> {
     let run = Rc::new(Run::new(options));
+    let started_at = Instant::now();
     let mut writers = JoinSet::new();
     for number in 0..options.writers {
         writers.spawn_local(writer(Rc::clone(&run), options.clone(), number));
     }
     tell(&format!("writing for {:?} before the kill", options.before));
     tokio::time::sleep(options.before).await;
-    if run.acknowledged.borrow().is_empty() {
+    if tokio::time::timeout(options.patience, run.first_after(started_at)).await.is_err() {
         return Err(BenchError::NothingAcknowledged);
     }
     let killed_at = Instant::now();
