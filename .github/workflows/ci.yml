@@ -58,6 +58,7 @@ jobs:
           - simulation_backups
           - model
           - mutants
+          - mutants_commands
           - recordings
           - fuzz
           - operator

@@ -4,7 +4,7 @@ mutants:
 - name: balancer_overshoots
   bug: The balancer moves a load that is larger than the gap, and later moves it back
   seen: "CockroachDB #104292, PR 72296"
-  find: "cargo test --package jangada-shards --lib balancer::"
+  find: "cargo test --workspace --lib balancer::"
   prints: a_range_does_not_move_back_and_forth_when_its_load_wobbles ... FAILED
   edits:
   - file: crates/shards/src/balancer.rs

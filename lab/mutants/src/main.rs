@@ -30,13 +30,16 @@ struct Arguments {
     /// Look for those that a finder finds within seconds
     #[arg(long)]
     quick: bool,
+    /// Look for those that a command finds, and no finder
+    #[arg(long, conflicts_with_all = ["names", "quick", "write", "record", "check_recordings"])]
+    commands: bool,
     /// Activate no mutant: the finders must find nothing
-    #[arg(long, conflicts_with_all = ["names", "quick", "write"])]
+    #[arg(long, conflicts_with_all = ["names", "quick", "commands", "write"])]
     sound: bool,
     /// Only check that the mutants fit the sources
     #[arg(long, exclusive = true)]
     check: bool,
-    /// Write the results to docs/internals/mutants.md
+    /// Look for those that a finder finds, and write the results to docs/internals/mutants.md
     #[arg(long, conflicts_with_all = ["names", "quick"])]
     write: bool,
     /// Write the recordings of known bugs that `jangada play` shows
@@ -48,6 +51,21 @@ struct Arguments {
     /// The profile of lab/Cargo.toml with which the copy is built
     #[arg(long, default_value = "test")]
     profile: String,
+}
+
+impl Arguments {
+    /// Whether this run looks for the mutant.
+    fn chooses(&self, mutant: &Mutant) -> bool {
+        let has_command = mutant.find.is_some();
+        match self {
+            Arguments { sound: true, .. } => false,
+            Arguments { names, .. } if !names.is_empty() => names.contains(&mutant.name),
+            Arguments { quick: true, .. } => mutant.is_quick(),
+            Arguments { commands: true, .. } => has_command,
+            Arguments { write: true, .. } => !has_command,
+            _ => true,
+        }
+    }
 }
 
 fn main() -> ExitCode {
@@ -68,8 +86,7 @@ fn root() -> PathBuf {
 
 /// Returns whether the checks have found what they must.
 fn run(arguments: &Arguments) -> Result<bool, String> {
-    let Arguments { names, quick, sound, check, write, record, check_recordings, profile } =
-        arguments;
+    let Arguments { names, quick, sound, check, write, record, check_recordings, .. } = arguments;
     let mut sources = Sources::read(&root())?;
     let mutants = Mutant::all(&sources)?;
     if let Some(unknown) =
@@ -84,12 +101,8 @@ fn run(arguments: &Arguments) -> Result<bool, String> {
     if *check {
         return Ok(true);
     }
-    let is_chosen = |mutant: &&Mutant| match names.is_empty() {
-        true => !sound && (!quick || mutant.is_quick()),
-        false => names.contains(&mutant.name),
-    };
-    let chosen: Vec<&Mutant> = mutants.iter().filter(is_chosen).collect();
-    let copy = Copy::write(sources, profile)?;
+    let chosen: Vec<&Mutant> = mutants.iter().filter(|mutant| arguments.chooses(mutant)).collect();
+    let copy = Copy::write(sources, &arguments.profile)?;
     if *record || *check_recordings {
         let mode = if *record { record::Mode::Write } else { record::Mode::Compare };
         return record::record(&mutants, &copy, mode);
@@ -101,7 +114,7 @@ fn run(arguments: &Arguments) -> Result<bool, String> {
     }
     let results = hunt::hunt_all(&chosen, &finders, &copy, *quick)?;
     if *write {
-        page::write(&results)?;
+        page::write(&results, &mutants)?;
     }
     let missed = results.iter().filter(|result| !result.is_found());
     let missed: Vec<&str> = missed.map(|result| result.mutant.name.as_str()).collect();

@@ -1,23 +1,23 @@
 //! Writes the page `docs/internals/mutants.md`.
 
 use crate::hunt::Hunt;
+use crate::mutant::Mutant;
 use crate::root;
 
-pub(crate) fn write(hunts: &[Hunt<'_>]) -> Result<(), String> {
+/// Writes the results of the finders, and lists those of `all` mutants that a command finds.
+pub(crate) fn write(hunts: &[Hunt<'_>], all: &[Mutant]) -> Result<(), String> {
     let path = root().join("docs/internals/mutants.md");
-    std::fs::write(&path, page(hunts)).map_err(|error| format!("{}: {error}", path.display()))
+    std::fs::write(&path, page(hunts, all)).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-fn page(hunts: &[Hunt<'_>]) -> String {
-    let (commanded, others): (Vec<&Hunt<'_>>, Vec<&Hunt<'_>>) =
-        hunts.iter().partition(|hunt| hunt.mutant.find.is_some());
-    let found = others.iter().filter(|hunt| hunt.is_found()).count();
+fn page(hunts: &[Hunt<'_>], all: &[Mutant]) -> String {
+    let found = hunts.iter().filter(|hunt| hunt.is_found()).count();
     let numbers = format!(
         "{} bugs are put back. Finders find {found} of them within a minute from every start.\n\n",
-        others.len()
+        hunts.len()
     );
-    let rows = others.iter().map(|hunt| row(hunt)).collect::<String>();
-    let commands = commanded.iter().map(|hunt| command_row(hunt)).collect::<String>();
+    let rows = hunts.iter().map(row).collect::<String>();
+    let commands = all.iter().filter_map(command_row).collect::<String>();
     [INTRODUCTION, &numbers, HEAD, &rows, COMMANDS, &commands, IMPOSSIBLE].concat()
 }
 
@@ -38,10 +38,9 @@ fn row(hunt: &Hunt<'_>) -> String {
     )
 }
 
-fn command_row(hunt: &Hunt<'_>) -> String {
-    let mutant = hunt.mutant;
-    let command = mutant.find.as_deref().unwrap_or_default();
-    format!("| {} | `{}` | `{command}` |\n", mutant.bug, mutant.name)
+fn command_row(mutant: &Mutant) -> Option<String> {
+    let command = mutant.find.as_deref()?;
+    Some(format!("| {} | `{}` | `{command}` |\n", mutant.bug, mutant.name))
 }
 
 const INTRODUCTION: &str = "# Known bugs
@@ -53,7 +52,8 @@ minute. This tests the checks, not the code. The shipped sources contain none of
 ```sh
 cargo known-bugs --quick                # those found within seconds
 cargo known-bugs half_is_a_quorum       # one bug, and what its finder saw
-cargo known-bugs --write                # all of them; writes this page
+cargo known-bugs --write                # all that finders find; writes this page
+cargo known-bugs --commands             # all that the commands below find
 ```
 
 These *finders* (`lab/mutants/finders`) look for them:
