@@ -33,8 +33,10 @@
 //! one of this layer, and [`crate::Handle::from`] turns its [`Handle`] into a typed one.
 
 pub use crate::handle::admin::MembershipWatch;
+pub use crate::handle::backup::BackupView;
 pub use crate::handle::leader_calls::LeaderCallStream;
 pub use crate::handle::leadership::LeadershipWatch;
+pub use crate::handle::members::MemberGoal;
 pub use crate::handle::queries::Read;
 pub use crate::handle::readers::Readers;
 pub use crate::handle::{Handle, Proposed, ReadBarrier};

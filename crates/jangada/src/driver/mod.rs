@@ -20,6 +20,7 @@ pub use io::{Io, Process, Response};
 pub use job::Job;
 
 pub use crate::driver::pending_requests::PendingRequests;
+pub use crate::handle::clock::Clock;
 pub use crate::handle::member_list::KnownKeys;
 pub use crate::log::requests::{HostedGroups, LogRequest, LogResponse, OpenedLog, Origin};
 pub use crate::log::shared::SharedLog;

@@ -21,6 +21,7 @@
 
 use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -28,7 +29,7 @@ use jangada_raft::LogId;
 use serde::{Deserialize, Serialize};
 
 use crate::handle::admin::ResponseFuture;
-use crate::handle::{Handle, ReadError};
+use crate::handle::{Handle, ReadBarrier, ReadError, block_on};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
 use crate::machine::snapshot::{CHUNK_BYTES_MAX, SnapshotError, SnapshotSupport};
@@ -97,57 +98,101 @@ impl<M: StateMachine> Handle<M> {
     /// A background thread writes to `to`, then flushes and drops it. To sync a file afterwards,
     /// pass a [`std::fs::File::try_clone`]. Dropping the future does not cancel the backup.
     pub fn backup(&self, to: impl Write + Send + 'static) -> Backup {
-        let barrier = self.read_barrier();
-        self.spawn_backup(to, move || barrier.wait())
+        self.spawn_backup(to, Some(self.read_barrier()))
     }
 
     /// As [`Handle::backup`], but without a quorum. [`BackupSummary::time_ms`] tells how old the
     /// state is.
     pub fn backup_local(&self, to: impl Write + Send + 'static) -> Backup {
-        self.spawn_backup(to, || Ok(()))
+        self.spawn_backup(to, None)
     }
 
-    /// Writes a backup on a new thread, once `catch_up` has succeeded there.
+    /// The first half of [`Handle::backup`], which needs no thread. The caller
+    /// [writes](BackupView::write_to) the view wherever it may block.
+    ///
+    /// # Errors
+    /// Any [`BackupError`] except `Io`.
+    pub async fn backup_view(&self) -> Result<BackupView<M>, BackupError> {
+        BackupPermit::take(self)?.view(Some(self.read_barrier())).await
+    }
+
+    /// Writes a backup on a new thread, once `barrier` has resolved.
     fn spawn_backup(
         &self,
         to: impl Write + Send + 'static,
-        catch_up: impl FnOnce() -> Result<(), ReadError> + Send + 'static,
+        barrier: Option<ReadBarrier<M>>,
     ) -> Backup {
-        let failed = |error| {
-            let (response, responder) = ResponseFuture::new();
-            responder.answer(Err(error));
-            response
+        let permit = match BackupPermit::take(self) {
+            Ok(permit) => permit,
+            Err(error) => return ResponseFuture::ready(Err(error)),
         };
-        // Each backup costs a thread and a view of the state.
-        if self.shared().is_backing_up.swap(true, Ordering::AcqRel) {
-            return failed(BackupError::Busy);
-        }
-        let (handle, (response, responder)) = (self.clone(), ResponseFuture::new());
+        let (response, responder) = ResponseFuture::new();
         let thread = std::thread::Builder::new().name("jangada-backup".into()).spawn(move || {
-            let written = catch_unwind(AssertUnwindSafe(|| {
-                catch_up().map_err(BackupError::Read)?;
-                handle.write_backup(to)
-            }));
+            let write = || block_on(pin!(permit.view(barrier)))?.write_to(to);
             let panicked = |_| Err(BackupError::Io(io::Error::other("its thread has panicked")));
-            handle.shared().is_backing_up.store(false, Ordering::Release);
-            responder.answer(written.unwrap_or_else(panicked));
+            responder.answer(catch_unwind(AssertUnwindSafe(write)).unwrap_or_else(panicked));
         });
-        if let Err(error) = thread {
-            self.shared().is_backing_up.store(false, Ordering::Release);
-            return failed(BackupError::Io(error));
+        match thread {
+            Ok(_) => response,
+            Err(error) => ResponseFuture::ready(Err(BackupError::Io(error))),
         }
-        response
+    }
+}
+
+/// A member writes one backup at a time, because each holds a view of the state.
+struct BackupPermit<M: StateMachine>(Handle<M>);
+
+impl<M: StateMachine> BackupPermit<M> {
+    fn take(handle: &Handle<M>) -> Result<BackupPermit<M>, BackupError> {
+        if handle.shared().is_backing_up.swap(true, Ordering::AcqRel) {
+            return Err(BackupError::Busy);
+        }
+        Ok(BackupPermit(handle.clone()))
     }
 
-    fn write_backup(&self, to: impl Write) -> Result<BackupSummary, BackupError> {
-        if self.with_status(|status| status.quarantine.is_some()) {
+    /// Asks the member for a view, once `barrier` has resolved.
+    async fn view(self, barrier: Option<ReadBarrier<M>>) -> Result<BackupView<M>, BackupError> {
+        if let Some(barrier) = barrier {
+            barrier.await.map_err(BackupError::Read)?;
+        }
+        if self.0.with_status(|status| status.quarantine.is_some()) {
             return Err(BackupError::Read(ReadError::Quarantined));
         }
         let (request, response) = ViewRequest::new();
-        self.shared().push_unless_stopped(Event::View(request));
-        let (support, view) = response.recv().map_err(|_| BackupError::Read(ReadError::Stopped))?;
+        self.0.shared().push_unless_stopped(Event::View(request));
+        let (support, view) = response.await.map_err(|_| BackupError::Read(ReadError::Stopped))?;
         let kind = kind_of(support).ok_or(BackupError::Unsupported)?;
-        let source = view.map_err(BackupError::Snapshot)?;
+        Ok(BackupView { kind, source: view.map_err(BackupError::Snapshot)?, _permit: self })
+    }
+}
+
+impl<M: StateMachine> Drop for BackupPermit<M> {
+    fn drop(&mut self) {
+        self.0.shared().is_backing_up.store(false, Ordering::Release);
+    }
+}
+
+/// A member's state at one entry, from [`Handle::backup_view`]. The member goes on meanwhile, but
+/// begins no other backup until the view is written or dropped.
+pub struct BackupView<M: StateMachine> {
+    kind: u8,
+    source: BackupSource,
+    _permit: BackupPermit<M>,
+}
+
+impl<M: StateMachine> std::fmt::Debug for BackupView<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BackupView").finish_non_exhaustive()
+    }
+}
+
+impl<M: StateMachine> BackupView<M> {
+    /// Writes the backup, and flushes `to`. This blocks.
+    ///
+    /// # Errors
+    /// [`BackupError::Io`], or [`BackupError::Snapshot`] if the state cannot be read.
+    pub fn write_to(self, to: impl Write) -> Result<BackupSummary, BackupError> {
+        let BackupView { kind, source, _permit } = self;
         let record = match &source {
             BackupSource::Streamed(reader) => reader.applied_state(),
             BackupSource::Whole(record, _) => record.clone(),

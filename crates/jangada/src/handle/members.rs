@@ -7,8 +7,11 @@
 //! was made from, so a repeated or late one never undoes another change.
 //!
 //! Retrying needs a timer, and the caller may have no async runtime. Changes are rare, so each call
-//! simply has a thread until it is answered.
+//! simply has a thread until it is answered. That thread only runs the future of
+//! [`Handle::pursue`], which a caller with a [`Clock`] of its own, such as a simulator, awaits
+//! itself.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -18,7 +21,8 @@ use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::handle::admin::ResponseFuture;
-use crate::handle::{Handle, ReadError};
+use crate::handle::clock::{Clock, ThreadClock};
+use crate::handle::{Handle, ReadError, block_on};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::{Membership, members_of};
 use crate::member::{ChangeError, StopReason};
@@ -167,17 +171,22 @@ impl MemberError {
 
 /// What a call wants to be true of one member.
 #[derive(Debug)]
-enum Goal {
+#[non_exhaustive]
+pub enum MemberGoal {
+    /// It votes, and has this address: [`Handle::add_member`].
     Voter(String),
+    /// It is a learner with this address: [`Handle::add_learner`].
     Learner(String),
+    /// It has this address: [`Handle::update_member`].
     Address(String),
+    /// It is no member any more: [`Handle::remove_member`].
     Removed,
 }
 
-impl Goal {
+impl MemberGoal {
     /// The outcome for a member that has been removed.
     fn after_removal(&self, id: NodeId) -> Result<(), MemberError> {
-        if matches!(self, Goal::Removed) { Ok(()) } else { Err(MemberError::Removed(id)) }
+        if matches!(self, MemberGoal::Removed) { Ok(()) } else { Err(MemberError::Removed(id)) }
     }
 }
 
@@ -208,7 +217,7 @@ impl<M: StateMachine> Handle<M> {
         id: NodeId,
         address: impl Into<String>,
     ) -> ResponseFuture<Result<(), MemberError>> {
-        self.pursue(id, Goal::Voter(address.into()))
+        self.pursue_on_thread(id, MemberGoal::Voter(address.into()))
     }
 
     /// Adds a learner, as [`crate::Handle::add_learner`] describes.
@@ -217,12 +226,12 @@ impl<M: StateMachine> Handle<M> {
         id: NodeId,
         address: impl Into<String>,
     ) -> ResponseFuture<Result<(), MemberError>> {
-        self.pursue(id, Goal::Learner(address.into()))
+        self.pursue_on_thread(id, MemberGoal::Learner(address.into()))
     }
 
     /// Removes a member, as [`crate::Handle::remove_member`] describes.
     pub fn remove_member(&self, id: NodeId) -> ResponseFuture<Result<(), MemberError>> {
-        self.pursue(id, Goal::Removed)
+        self.pursue_on_thread(id, MemberGoal::Removed)
     }
 
     /// Lists a member at a new address, as [`crate::Handle::update_member`] describes.
@@ -231,20 +240,39 @@ impl<M: StateMachine> Handle<M> {
         id: NodeId,
         address: impl Into<String>,
     ) -> ResponseFuture<Result<(), MemberError>> {
-        self.pursue(id, Goal::Address(address.into()))
+        self.pursue_on_thread(id, MemberGoal::Address(address.into()))
     }
 
-    fn pursue(&self, id: NodeId, goal: Goal) -> ResponseFuture<Result<(), MemberError>> {
-        if self.shared().is_hosted() {
-            return ResponseFuture::ready(Err(MemberError::HostedGroup));
-        }
+    /// Brings a member to `goal`, as the four methods above do, but within the calling task and on
+    /// `clock`.
+    ///
+    /// # Errors
+    /// As the method that `goal` names.
+    ///
+    /// # Cancel safety
+    /// Dropping the future ends the retries. A request that was made may still take effect.
+    pub async fn pursue(
+        &self,
+        id: NodeId,
+        goal: MemberGoal,
+        clock: &dyn Clock,
+    ) -> Result<(), MemberError> {
+        self.pursue_while_awaited(id, &goal, clock, &|| false).await
+    }
+
+    fn pursue_on_thread(
+        &self,
+        id: NodeId,
+        goal: MemberGoal,
+    ) -> ResponseFuture<Result<(), MemberError>> {
         let (response, responder) = ResponseFuture::new();
         let handle = self.clone();
         let spawned = std::thread::Builder::new().name("jangada-members".into()).spawn(move || {
-            let outcome = handle.reach(id, &goal, &|| responder.is_abandoned());
-            // A member that is removed may stop before it hears the response to its own request.
-            let is_reached = matches!(goal, Goal::Removed) && handle.knows_removed(id);
-            responder.answer(if is_reached { Ok(()) } else { outcome });
+            let clock = ThreadClock(Instant::now());
+            let is_abandoned = || responder.is_abandoned();
+            let outcome =
+                block_on(pin!(handle.pursue_while_awaited(id, &goal, &clock, &is_abandoned)));
+            responder.answer(outcome);
         });
         if spawned.is_ok() {
             response
@@ -253,22 +281,42 @@ impl<M: StateMachine> Handle<M> {
         }
     }
 
-    /// Takes steps until the goal is reached or cannot be. Blocks the calling thread.
-    fn reach(
+    async fn pursue_while_awaited(
         &self,
         id: NodeId,
-        goal: &Goal,
-        is_abandoned: &dyn Fn() -> bool,
+        goal: &MemberGoal,
+        clock: &dyn Clock,
+        is_abandoned: &(dyn Fn() -> bool + Sync),
     ) -> Result<(), MemberError> {
-        if let Goal::Voter(address) | Goal::Learner(address) | Goal::Address(address) = goal
+        if self.shared().is_hosted() {
+            return Err(MemberError::HostedGroup);
+        }
+        let outcome = self.reach(id, goal, clock, is_abandoned).await;
+        // A member that is removed may stop before it hears the response to its own request.
+        let is_reached = matches!(goal, MemberGoal::Removed) && self.knows_removed(id);
+        if is_reached { Ok(()) } else { outcome }
+    }
+
+    /// Takes steps until the goal is reached or cannot be.
+    async fn reach(
+        &self,
+        id: NodeId,
+        goal: &MemberGoal,
+        clock: &dyn Clock,
+        is_abandoned: &(dyn Fn() -> bool + Sync),
+    ) -> Result<(), MemberError> {
+        if let MemberGoal::Voter(address)
+        | MemberGoal::Learner(address)
+        | MemberGoal::Address(address) = goal
             && self.shared().uses_tcp.load(Ordering::Relaxed)
             && !is_dialable(address)
         {
             return Err(MemberError::Address(address.clone()));
         }
-        let check = self.shared().removal_check.get().filter(|_| matches!(goal, Goal::Removed));
+        let check =
+            self.shared().removal_check.get().filter(|_| matches!(goal, MemberGoal::Removed));
         if check.is_some() {
-            std::thread::sleep(REPORT_DELAY);
+            clock.sleep(REPORT_DELAY).await;
         }
         let mut obstructed_since = None;
         loop {
@@ -277,27 +325,27 @@ impl<M: StateMachine> Handle<M> {
             if self.knows_removed(id) {
                 return goal.after_removal(id);
             }
-            self.catch_up()?;
+            self.catch_up().await?;
             let membership = self.membership();
             let obstacle = match next_step(&membership, id, goal)? {
                 Step::Done => return Ok(()),
                 Step::Retry => None,
                 Step::AwaitJoining => {
-                    self.await_joining(&membership, is_abandoned)?;
+                    self.await_joining(&membership, clock, is_abandoned).await?;
                     None
                 }
                 Step::Request(change) => match check.map_or(Ok(()), |check| check(id)) {
-                    Ok(()) => self.request(membership.configuration(), change)?,
+                    Ok(()) => self.request(membership.configuration(), change).await?,
                     Err(obstacle) => Some(obstacle),
                 },
             };
-            let since = obstructed_since.take().unwrap_or_else(Instant::now);
+            let since = obstructed_since.take().unwrap_or_else(|| clock.now());
             match obstacle {
-                Some(error) if since.elapsed() >= PATIENCE => return Err(error),
+                Some(error) if clock.now() >= since + PATIENCE => return Err(error),
                 Some(_) => obstructed_since = Some(since),
                 None => {}
             }
-            std::thread::sleep(PAUSE);
+            clock.sleep(PAUSE).await;
         }
     }
 
@@ -307,8 +355,8 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// Waits until this member has applied every change that is complete.
-    fn catch_up(&self) -> Result<(), MemberError> {
-        self.read_barrier().wait().map_err(|error| match error {
+    async fn catch_up(&self) -> Result<(), MemberError> {
+        self.read_barrier().await.map_err(|error| match error {
             ReadError::NoLeader | ReadError::Lagging => MemberError::NoLeader,
             ReadError::Busy | ReadError::Quarantined => MemberError::Unavailable,
             ReadError::Stopped => MemberError::Stopped,
@@ -316,7 +364,7 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// Asks the leader once. Returns an obstacle that is final only if it lasts.
-    fn request(
+    async fn request(
         &self,
         current: &Configuration,
         change: MemberChange,
@@ -325,7 +373,7 @@ impl<M: StateMachine> Handle<M> {
         if removes_voter && !self.reaches_majority_of(&change.voters) {
             return Ok(Some(MemberError::NoQuorum));
         }
-        match self.change_members_if_match(ConfigurationTag::of(current), change).wait() {
+        match self.change_members_if_match(ConfigurationTag::of(current), change).await {
             // The next look at the membership shows what has happened.
             Ok(_)
             | Err(
@@ -358,14 +406,15 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// Waits until the membership differs from `seen`, or nobody waits for the result any more.
-    fn await_joining(
+    async fn await_joining(
         &self,
         seen: &Arc<Membership>,
-        is_abandoned: &dyn Fn() -> bool,
+        clock: &dyn Clock,
+        is_abandoned: &(dyn Fn() -> bool + Sync),
     ) -> Result<(), MemberError> {
-        let mut log_at = Instant::now() + LOG_INTERVAL;
+        let mut log_at = clock.now() + LOG_INTERVAL;
         while self.membership() == *seen && !is_abandoned() && !self.is_stopped() {
-            if log_at <= Instant::now() {
+            if log_at <= clock.now() {
                 log_at += LOG_INTERVAL;
                 let members = list(seen.configuration()).into_iter();
                 let joining = members.filter(|member| member.role == MemberRole::Joining);
@@ -376,7 +425,7 @@ impl<M: StateMachine> Handle<M> {
                     "a membership change waits for new members to catch up; start or remove them"
                 );
             }
-            std::thread::sleep(PAUSE);
+            clock.sleep(PAUSE).await;
         }
         if is_abandoned() || self.is_stopped() { Err(MemberError::Stopped) } else { Ok(()) }
     }
@@ -399,7 +448,7 @@ fn list(configuration: &Configuration) -> Vec<ClusterMember> {
 }
 
 /// Compares a committed membership with the goal for the member `id`.
-fn next_step(membership: &Membership, id: NodeId, goal: &Goal) -> Result<Step, MemberError> {
+fn next_step(membership: &Membership, id: NodeId, goal: &MemberGoal) -> Result<Step, MemberError> {
     if membership.removed().contains(&id) {
         return goal.after_removal(id).map(|()| Step::Done);
     }
@@ -409,35 +458,44 @@ fn next_step(membership: &Membership, id: NodeId, goal: &Goal) -> Result<Step, M
     }
     let member = list(current).into_iter().find(|member| member.id == id);
     let mut change = unchanged(current);
-    if let Goal::Voter(address) | Goal::Learner(address) | Goal::Address(address) = goal {
+    if let MemberGoal::Voter(address)
+    | MemberGoal::Learner(address)
+    | MemberGoal::Address(address) = goal
+    {
         check_address(current, id, address)?;
         change.addresses.insert(id, vec![address.clone()]);
     }
     match (goal, member.as_ref().map(|member| (member.role, &member.address))) {
-        (Goal::Voter(address) | Goal::Learner(address), Some((_, listed)))
+        (MemberGoal::Voter(address) | MemberGoal::Learner(address), Some((_, listed)))
             if !listed.is_empty() && !is_same(address, listed) =>
         {
             return Err(MemberError::IdInUse { id, address: listed.clone() });
         }
-        (Goal::Voter(_), Some((MemberRole::Voter, _))) => return Ok(Step::Done),
-        (Goal::Voter(_), Some((MemberRole::Joining, _))) => return Ok(Step::AwaitJoining),
-        (Goal::Voter(_), Some((MemberRole::Learner, _)) | None) => {
+        (MemberGoal::Voter(_), Some((MemberRole::Voter, _))) => return Ok(Step::Done),
+        (MemberGoal::Voter(_), Some((MemberRole::Joining, _))) => return Ok(Step::AwaitJoining),
+        (MemberGoal::Voter(_), Some((MemberRole::Learner, _)) | None) => {
             change.learners.retain(|learner| *learner != id);
             change.voters.push(id);
         }
-        (Goal::Learner(_), Some((MemberRole::Learner, _))) => return Ok(Step::Done),
-        (Goal::Learner(_), Some(_)) => return Err(MemberError::IsVoter(id)),
-        (Goal::Learner(_), None) => change.learners.push(id),
-        (Goal::Address(_) | Goal::Removed, None) => return Err(MemberError::Unknown(id)),
-        (Goal::Address(address), Some((_, listed))) if address == listed => return Ok(Step::Done),
-        (Goal::Address(_), Some(_)) => {}
-        (Goal::Removed, Some((MemberRole::Voter, _))) if !current.pending_voters.is_empty() => {
+        (MemberGoal::Learner(_), Some((MemberRole::Learner, _))) => return Ok(Step::Done),
+        (MemberGoal::Learner(_), Some(_)) => return Err(MemberError::IsVoter(id)),
+        (MemberGoal::Learner(_), None) => change.learners.push(id),
+        (MemberGoal::Address(_) | MemberGoal::Removed, None) => {
+            return Err(MemberError::Unknown(id));
+        }
+        (MemberGoal::Address(address), Some((_, listed))) if address == listed => {
+            return Ok(Step::Done);
+        }
+        (MemberGoal::Address(_), Some(_)) => {}
+        (MemberGoal::Removed, Some((MemberRole::Voter, _)))
+            if !current.pending_voters.is_empty() =>
+        {
             return Ok(Step::AwaitJoining);
         }
-        (Goal::Removed, Some(_)) if change.voters == [id] => {
+        (MemberGoal::Removed, Some(_)) if change.voters == [id] => {
             return Err(MemberError::LastVoter(id));
         }
-        (Goal::Removed, Some(_)) => {
+        (MemberGoal::Removed, Some(_)) => {
             change.voters.retain(|voter| *voter != id);
             change.learners.retain(|learner| *learner != id);
         }

@@ -8,6 +8,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod backup;
+pub(crate) mod clock;
 pub(crate) mod leader_calls;
 pub(crate) mod leadership;
 pub(crate) mod member_list;

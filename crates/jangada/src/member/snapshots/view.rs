@@ -1,8 +1,7 @@
 //! Views of the state machine for backups.
 
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-
 use bytes::Bytes;
+use tokio::sync::oneshot::{Receiver, Sender, channel};
 
 use super::super::Member;
 use crate::machine::StateMachine;
@@ -19,12 +18,17 @@ pub(crate) enum BackupSource {
 type Response = (SnapshotSupport, Result<BackupSource, SnapshotError>);
 
 /// A request of [`Handle::backup`](crate::raw::Handle::backup) for a snapshot of the state machine.
-#[derive(Debug)]
-pub struct ViewRequest(SyncSender<Response>);
+pub struct ViewRequest(Sender<Response>);
+
+impl std::fmt::Debug for ViewRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ViewRequest")
+    }
+}
 
 impl ViewRequest {
     pub(crate) fn new() -> (ViewRequest, Receiver<Response>) {
-        let (sender, receiver) = sync_channel(1);
+        let (sender, receiver) = channel();
         (ViewRequest(sender), receiver)
     }
 }
