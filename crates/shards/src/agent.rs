@@ -17,7 +17,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use jangada::net::ConfigurationTag;
 use jangada::raw::{CatchUp, Configuration, MemberChange};
-use jangada::{GroupId, GroupState, GroupStatus, Index, NodeId, ReadLevel};
+use jangada::{GroupId, GroupState, GroupStatus, Index, NodeId};
 
 use crate::balancer;
 use crate::directory::{Action, Change, Descriptor, Directory, HostReport, Load};
@@ -25,7 +25,7 @@ use crate::key::{KEY_BYTES_MAX, Key, Span};
 use crate::lock;
 use crate::machine::{Layout, Shard};
 use crate::range::{Header, RangeCommand, ShardId};
-use crate::router::{Meter, Router};
+use crate::router::{Meter, OWN_STATE, Router};
 
 /// Fewer keys than this say too little about where the load of a range lies.
 const SAMPLES_MIN: usize = 8;
@@ -38,9 +38,6 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a range that is to be deleted may lack a leader, before its replicas go one by one.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(10);
-
-/// Reads what this host has applied, whether or not the group has a quorum.
-const OWN_STATE: ReadLevel = ReadLevel::AtLeast(Index(0));
 
 /// A kind of background work. At most one task of each kind runs at a time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,8 +57,7 @@ enum Event {
     GroupsChanged(Vec<GroupStatus>),
     Copied(Arc<Directory>),
     Inspected(GroupId, Inspection),
-    /// A range was sealed or narrowed.
-    Corrected(GroupStatus),
+    Sealed(GroupStatus),
 }
 
 /// The state of a replica on this host.
@@ -142,7 +138,7 @@ pub async fn run_agent<S: Shard>(router: Arc<Router<S>>) {
             Some(Event::GroupsChanged(groups)) => agent.inspect_new(&groups),
             Some(Event::Copied(directory)) => agent.follow(directory),
             Some(Event::Inspected(group, inspection)) => agent.take(group, inspection),
-            Some(Event::Corrected(status)) => agent.inspect(&status),
+            Some(Event::Sealed(status)) => agent.inspect(&status),
             None => return,
         }
     }
@@ -225,7 +221,9 @@ impl<S: Shard> Agent<S> {
             *lock(&self.router.copy) = directory.clone();
         }
         lock(&self.router.unlisted).retain(|_, Descriptor { group, header, .. }| {
-            !directory.ranges.contains_key(group) && !directory.is_garbage(*group, Some(header))
+            !directory.ranges.contains_key(group)
+                && !directory.is_garbage(*group, Some(header))
+                && self.router.groups.status(*group).is_ok()
         });
         self.directory = directory;
         if root.is_leader {
@@ -302,11 +300,7 @@ impl<S: Shard> Agent<S> {
         let header = seen.header().filter(|_| entry.is_some() || group >= GroupId::DRAWN_MIN);
         let is_garbage = directory.is_garbage(group, header);
         let is_deleting = header.is_some_and(|header| directory.is_deleting(header));
-        let correction = header.filter(|_| leads && seen.inspection.is_some()).and_then(|header| {
-            let span = directory.span_within_neighbour(header);
-            let narrow = (span != header.span).then_some(RangeCommand::Narrow(span));
-            (is_deleting && !header.is_sealed).then_some(RangeCommand::Seal).or(narrow)
-        });
+        let is_unsealed = seen.inspection.is_some() && header.is_some_and(|own| !own.is_sealed);
         let is_led =
             status.leader.is_some() || entry.is_some_and(|own| directory.is_led(&own.range));
         let is_stuck = !is_led && (is_garbage || is_deleting);
@@ -315,10 +309,10 @@ impl<S: Shard> Agent<S> {
             self.start(Work::End(group), |router| router.groups.force_delete(group).map(|_| None));
         } else if leads && is_garbage {
             self.start(Work::End(group), |router| router.groups.delete(group).map(|_| None));
-        } else if let Some(command) = correction {
+        } else if leads && is_deleting && is_unsealed {
             self.start(Work::End(group), async move |router| {
-                router.groups.get(group).ok()?.propose(command).await.ok()?;
-                router.groups.status(group).ok().map(Event::Corrected)
+                router.groups.get(group).ok()?.propose(RangeCommand::Seal).await.ok()?;
+                router.groups.status(group).ok().map(Event::Sealed)
             });
         } else if leads
             && !is_deleting
@@ -385,8 +379,13 @@ impl<S: Shard> Agent<S> {
         cleared
     }
 
+    /// Returns `None` for a suspended range. Its keys are undecided, so the directory must not list
+    /// it or plan for it. Only a deletion needs to hear of it.
     fn describe(&self, status: &GroupStatus) -> Option<Descriptor> {
         let Inspection { header, applied, bytes, middle_key, .. } = self.inspection(status.id)?;
+        if header.is_suspended && !header.is_sealed {
+            return None;
+        }
         let divides = |key: &Key| {
             header.span.has(key) && *key > header.span.start && key.0.len() <= KEY_BYTES_MAX
         };
@@ -462,7 +461,7 @@ async fn act<S: Shard>(router: Arc<Router<S>>, group: GroupId, action: Action) -
     let status = groups.status(group).ok()?;
     counters.actions.fetch_add(1, Ordering::Relaxed);
     let result = match action {
-        Action::Split { span, .. } if span != header.span => Ok(()),
+        Action::Split { span, .. } if span != header.span || header.is_suspended => Ok(()),
         Action::Split { key, .. } => {
             let [left, right] = Span::sides_of(&key).map(RangeCommand::Narrow);
             groups.split(group, left, right).await.map(drop)

@@ -225,6 +225,8 @@ pub enum Change {
         /// The creations that were last renewed before this round end.
         renewed_in_min: u64,
     },
+    /// Drops a range that is lost, and whose keys a forced range has again.
+    Forget(GroupId),
     /// Gives up the action of a range, because it has failed.
     Abandon(GroupId),
     /// Begins to drain a host, provided that this many others remain.
@@ -297,7 +299,7 @@ impl Directory {
 
     /// The span of `header`, up to the next listed range. A header goes beyond that if it is old,
     /// or if its range was forced back to before a split.
-    pub(crate) fn span_within_neighbour(&self, header: &Header) -> Span {
+    fn span_within_neighbour(&self, header: &Header) -> Span {
         let later = (Bound::Excluded(&header.span.start), Bound::Unbounded);
         let next = self.shard_of(header).and_then(|shard| shard.ranges.range(later).next());
         header
@@ -365,6 +367,11 @@ impl Directory {
                 self.creations.retain(|_, creation| creation.renewed_in >= renewed_in_min);
                 self.finish_deletions();
                 self.round += 1;
+            }
+            Change::Forget(group) => {
+                let Header { name, span, .. } = self.ranges.remove(&group)?.range.header;
+                let shard = self.shards.get_mut(&name).expect("a listed range has a shard");
+                shard.ranges.remove(&span.start);
             }
             Change::Abandon(group) => {
                 let entry = self.ranges.get_mut(&group)?;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::balancer::{Settings, shares};
 use crate::directory::{Directory, Entry};
-use crate::key::Span;
+use crate::key::{Span, gaps};
 
 /// The replicas on one host, each with its log if it runs.
 pub(crate) type Survey = BTreeMap<GroupId, (Option<Status>, GroupStatus)>;
@@ -169,6 +169,9 @@ impl Health {
         }
         let is_up = |id| self.hosts.iter().any(|host| host.id == id && host.is_up);
         for ShardHealth { name, ranges, .. } in &self.shards {
+            for span in gaps(ranges.iter().map(|range| &range.span)) {
+                problems.push(format!("no range is listed for the keys {span:?} of {name:?}"));
+            }
             for range in ranges {
                 let mut add =
                     |what| problems.push(format!("range {} of {name:?} {what}", range.group));

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use jangada::driver::Clock;
 use jangada::replica::{decode_value, encode_value};
 use jangada::{
     ConfigBuilder, ConfigError, Durable, DurableStateMachine, IntoReplica, Node, NodeExit, NodeId,
@@ -30,7 +32,7 @@ use crate::net::{Network, ShardFront, Tls};
 use crate::protocol::{Request, Response, check_name};
 use crate::range::Range;
 use crate::router::{Router, RouterStart};
-use crate::runtime::Runtime;
+use crate::runtime::{Runtime, Scratch, ScratchFile};
 
 /// The file in the data directory that holds a recent copy of the directory.
 const SAVED_DIRECTORY: &str = "routes";
@@ -166,7 +168,8 @@ impl HostBuilder {
             settings,
             address: address.clone(),
             zone,
-            folder,
+            scratch: Arc::new(Folder(folder)),
+            random: getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?,
             saved: Arc::new(saved.unwrap_or_default().1),
         });
         let limiter = Limiter::new(&limits);
@@ -318,10 +321,23 @@ async fn keep_saving<S: Shard>(router: Arc<Router<S>>, path: PathBuf) {
     }
 }
 
+/// Keeps backups in this folder, and works on them on tokio's blocking threads.
+struct Folder(PathBuf);
+
+impl Scratch for Folder {
+    fn create(&self) -> io::Result<Box<dyn ScratchFile>> {
+        Ok(Box::new(tempfile::tempfile_in(&self.0)?))
+    }
+
+    fn run(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        tokio::task::spawn_blocking(work).map(drop).boxed()
+    }
+}
+
 /// The host's network, except that the host itself is called directly.
 struct InProcess<S: Shard>(Arc<Router<S>>);
 
-impl<S: Shard> Runtime for InProcess<S> {
+impl<S: Shard> Clock for InProcess<S> {
     fn now(&self) -> Duration {
         self.0.runtime.now()
     }
@@ -329,7 +345,9 @@ impl<S: Shard> Runtime for InProcess<S> {
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
         self.0.runtime.sleep(time)
     }
+}
 
+impl<S: Shard> Runtime for InProcess<S> {
     fn is_connected(&self, address: &str) -> bool {
         address == self.0.address || self.0.runtime.is_connected(address)
     }

@@ -146,6 +146,20 @@ impl fmt::Debug for Span {
     }
 }
 
+/// The keys that none of the spans holds. The spans must be in the order of their first keys.
+pub(crate) fn gaps<'a>(spans: impl IntoIterator<Item = &'a Span>) -> Vec<Span> {
+    let mut gaps = Vec::new();
+    let mut rest = Span::default();
+    for span in spans.into_iter().filter(|span| !span.is_empty()) {
+        let gap = Span { start: rest.start.clone(), end: Some(span.start.clone()) };
+        gaps.extend((!gap.is_empty()).then_some(gap));
+        let Some(end) = &span.end else { return gaps };
+        rest.start = rest.start.max(end.clone());
+    }
+    gaps.push(rest);
+    gaps
+}
+
 /// Whether the spans, in this order, hold each key exactly once.
 pub fn covers_all_keys<'a>(spans: impl IntoIterator<Item = &'a Span>) -> bool {
     let first = Key::default();

@@ -23,6 +23,7 @@ mod machine;
 mod net;
 mod protocol;
 mod range;
+mod recovery;
 mod router;
 mod runtime;
 mod transfers;
@@ -39,18 +40,20 @@ pub use local::LocalCluster;
 pub use machine::{Layout, MemoryShard, Ranges, Shard, Splittable, Whole};
 pub use net::Tls;
 pub use protocol::{NAME_BYTES_MAX, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX};
+pub use recovery::LostKeys;
 
 /// The parts of a host that use no clock, thread or socket, for the simulator. They may change with
 /// each release.
 pub mod driver {
     pub use crate::agent::run_agent;
     pub use crate::balancer::plan;
+    pub use crate::client::{Part, read_parts};
     pub use crate::directory::{Action, Change, Descriptor, Directory, Entry, Outcome, ShardEntry};
     pub use crate::key::covers_all_keys;
     pub use crate::protocol::{Blob, Request, Response};
     pub use crate::range::{Header, Range, RangeCommand, RangeReply, ShardId};
     pub use crate::router::{Router, RouterStart};
-    pub use crate::runtime::Runtime;
+    pub use crate::runtime::{Runtime, Scratch, ScratchFile};
 }
 
 /// Locks a mutex whose holders never panic.

@@ -14,6 +14,7 @@ use crate::error::Error;
 use crate::key::{BytesVisitor, KEY_BYTES_MAX, Key, Span};
 use crate::machine::{Layout, Shard};
 use crate::range::{Header, ShardId};
+use crate::recovery::Step;
 
 /// The longest name of a shard or a zone.
 pub const NAME_BYTES_MAX: usize = 255;
@@ -73,7 +74,12 @@ pub(crate) enum Call {
     Drain(NodeId),
     Undrain(NodeId),
     RemoveHost(NodeId),
-    Force(GroupId),
+    /// Takes the next steps of a recovery from the loss of these hosts. Succeeds once none is left.
+    ForceRanges(Vec<NodeId>),
+    /// Asks for what a recovery must know of the replicas on the host.
+    Inventory,
+    /// Takes these steps of a recovery on the host.
+    Steps(Vec<(GroupId, Step)>),
 }
 
 /// An encoded command with its version. An older host would drop the fields that it does not know.

@@ -5,8 +5,10 @@
 //! command and query checks it. That check alone makes a shard linearizable; routes are hints.
 //!
 //! Invariants:
-//! 1. Once a range is in the directory, its first key never changes, and its span only shrinks.
+//! 1. Once a range is in the directory, its first key never changes. Its span only shrinks, unless
+//!    the range is forced back to before a split.
 //! 2. A sealed range serves nothing, and neither does any range that is split from it.
+//! 3. A forced range serves nothing until a [recovery](crate::recovery) has given it its keys.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -36,13 +38,20 @@ pub struct Header {
     pub span: Span,
     /// Whether the range has stopped serving, because its shard is being deleted.
     pub is_sealed: bool,
+    /// Whether the range was forced, and waits to learn which of its keys are still its own.
+    pub is_suspended: bool,
 }
 
 impl Header {
+    /// Whether the range takes any requests.
+    pub(crate) fn is_open(&self) -> bool {
+        !self.is_sealed && !self.is_suspended
+    }
+
     /// Whether the range takes requests for this key.
     #[must_use]
     pub fn serves(&self, key: &Key) -> bool {
-        !self.is_sealed && self.span.has(key)
+        self.is_open() && self.span.has(key)
     }
 }
 
@@ -57,6 +66,10 @@ pub enum RangeCommand<C> {
     Narrow(Span),
     /// Stops serving for good.
     Seal,
+    /// Stops serving until [`RangeCommand::Resume`]. A forced range applies it first.
+    Suspend,
+    /// Lets a suspended range serve again, and gives up the keys outside this span.
+    Resume(Span),
 }
 
 /// The reply to a [`RangeCommand`].
@@ -144,7 +157,12 @@ fn apply<S: Shard>(
     command: RangeCommand<S::Command>,
     inner: &mut dyn FnMut(S::Command) -> Result<S::Reply, StorageError>,
 ) -> Result<RangeReply<S::Reply>, StorageError> {
-    let mut keep = |span: &Span| S::Layout::keep(span.clone()).map(&mut *inner).transpose();
+    let mut narrow = |header: &mut Header, kept: &Span| {
+        header.span = header.span.intersect(kept);
+        // An empty range is about to be deleted, and its borders may be out of order.
+        let span = Some(header.span.clone()).filter(|span| !span.is_empty());
+        span.and_then(S::Layout::keep).map(&mut *inner).transpose().map(drop)
+    };
     match (command, header.as_mut()) {
         (RangeCommand::Apply(command), Some(own)) => {
             if S::Layout::command_key(&command).is_some_and(|key| own.serves(&key)) {
@@ -153,15 +171,14 @@ fn apply<S: Shard>(
         }
         (RangeCommand::Claim(new), old) => {
             if old.is_none_or(|old| old.span.intersect(&new.span) == new.span) {
-                keep(&new.span)?;
-                *header = Some(*new);
+                narrow(header.insert(*new), &Span::default())?;
             }
         }
-        (RangeCommand::Narrow(kept), Some(own)) => {
-            own.span = own.span.intersect(&kept);
-            // An empty range is about to be deleted, and its borders may be out of order.
-            if !own.span.is_empty() {
-                keep(&own.span)?;
+        (RangeCommand::Narrow(kept), Some(own)) => narrow(own, &kept)?,
+        (RangeCommand::Suspend, Some(own)) => own.is_suspended = true,
+        (RangeCommand::Resume(kept), Some(own)) => {
+            if !own.is_sealed && std::mem::take(&mut own.is_suspended) {
+                narrow(own, &kept)?;
             }
         }
         (RangeCommand::Seal, Some(own)) => own.is_sealed = true,

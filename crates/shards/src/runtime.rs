@@ -1,20 +1,16 @@
-//! The clock and the network, which a simulator replaces.
+//! The clock, the network and the temporary files, which a simulator replaces.
 
+use std::io::{self, Read, Seek, Write};
 use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, select};
+use jangada::driver::Clock;
 
 use crate::protocol::{Request, Response};
 
 /// What a client or a host needs from its surroundings.
-pub trait Runtime: Send + Sync + 'static {
-    /// The time on a monotonic clock.
-    fn now(&self) -> Duration;
-
-    /// Resolves after this time.
-    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()>;
-
+pub trait Runtime: Clock + 'static {
     /// Whether there is a connection to this address. If not, one is begun in the background.
     fn is_connected(&self, address: &str) -> bool;
 
@@ -25,6 +21,22 @@ pub trait Runtime: Send + Sync + 'static {
     /// is `Unavailable` only if the request has had no effect.
     fn send(&self, address: &str, request: Request) -> BoxFuture<'static, Response>;
 }
+
+/// Where a host keeps backups on their way from and to clients.
+pub trait Scratch: Send + Sync + 'static {
+    /// Creates a file without a name. This may block.
+    ///
+    /// # Errors
+    /// If the disk refuses the file.
+    fn create(&self) -> io::Result<Box<dyn ScratchFile>>;
+
+    /// Runs work that blocks, and resolves when the work has ended or has panicked.
+    fn run(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
+}
+
+/// A file of a [`Scratch`], which is gone when it is dropped.
+pub trait ScratchFile: Read + Write + Seek + Send {}
+impl<T: Read + Write + Seek + Send> ScratchFile for T {}
 
 /// Returns `None` if `work` takes longer than `time`.
 pub(crate) async fn within<T>(

@@ -4,18 +4,17 @@
 //! and a crash leaves nothing behind.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::io::{self, Read, SeekFrom, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::error::Error;
 use crate::lock;
 use crate::protocol::{Blob, CHUNK_BYTES};
+use crate::runtime::{Scratch, ScratchFile};
 
 /// Limits the transfers of a host, each of which takes the space of a range.
 const TRANSFERS_MAX: usize = 16;
@@ -24,28 +23,43 @@ const TRANSFERS_MAX: usize = 16;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Transfers {
-    folder: PathBuf,
+    scratch: Arc<dyn Scratch>,
     slots: Arc<Semaphore>,
-    /// The files by random IDs, which no other run of the host uses, each with its last use.
+    /// IDs count from a random number, so that no other run of the host uses the same.
+    next_id: AtomicU64,
+    /// The files by their IDs, each with its last use.
     files: Mutex<BTreeMap<u64, (Spool, Duration)>>,
 }
 
-/// A file that keeps its slot for as long as any thread uses it.
+/// A position in a file. The file keeps its slot for as long as any thread uses it.
 #[derive(Clone)]
 pub(crate) struct Spool {
-    file: Arc<File>,
+    file: Arc<Mutex<Box<dyn ScratchFile>>>,
+    position: u64,
     _slot: Arc<OwnedSemaphorePermit>,
 }
 
-impl io::Read for Spool {
-    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        self.file.read(bytes)
+impl Spool {
+    fn seek(&self) -> io::Result<MutexGuard<'_, Box<dyn ScratchFile>>> {
+        let mut file = lock(&self.file);
+        file.seek(SeekFrom::Start(self.position))?;
+        Ok(file)
     }
 }
 
-impl io::Write for Spool {
+impl Read for Spool {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let count = self.seek()?.read(bytes)?;
+        self.position += count as u64;
+        Ok(count)
+    }
+}
+
+impl Write for Spool {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write(bytes)
+        let count = self.seek()?.write(bytes)?;
+        self.position += count as u64;
+        Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -54,10 +68,11 @@ impl io::Write for Spool {
 }
 
 impl Transfers {
-    pub(crate) fn new(folder: PathBuf) -> Transfers {
+    pub(crate) fn new(scratch: Arc<dyn Scratch>, first_id: u64) -> Transfers {
         Transfers {
-            folder,
+            scratch,
             slots: Arc::new(Semaphore::new(TRANSFERS_MAX)),
+            next_id: AtomicU64::new(first_id),
             files: Mutex::default(),
         }
     }
@@ -66,25 +81,26 @@ impl Transfers {
     pub(crate) async fn create(&self) -> Result<Spool, Error> {
         let busy = |_| Error::unavailable("too many backups are in transit; try again later");
         let _slot = Arc::new(self.slots.clone().try_acquire_owned().map_err(busy)?);
-        let folder = self.folder.clone();
-        blocking(move || Ok(Spool { file: Arc::new(tempfile::tempfile_in(folder)?), _slot })).await
+        let scratch = self.scratch.clone();
+        let file = self.blocking(move || scratch.create()).await?;
+        Ok(Spool { file: Arc::new(Mutex::new(file)), position: 0, _slot })
     }
 
-    pub(crate) fn insert(&self, file: Spool, now: Duration) -> Result<u64, Error> {
-        let id = getrandom::u64().map_err(Error::unavailable)?;
+    pub(crate) fn insert(&self, file: Spool, now: Duration) -> u64 {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         lock(&self.files).insert(id, (file, now));
-        Ok(id)
+        id
     }
 
     /// Reads a chunk. The transfer ends with its last chunk.
     pub(crate) async fn read(&self, id: u64, offset: u64, now: Duration) -> Result<Blob, Error> {
-        let file = self.get(id, now)?;
-        let (chunk, left) = blocking(move || {
-            let left = file.metadata()?.len().saturating_sub(offset);
+        let mut file = self.get(id, offset, now)?;
+        let read = self.blocking(move || {
+            let left = lock(&file.file).seek(SeekFrom::End(0))?.saturating_sub(offset);
             let mut chunk = vec![0; left.min(CHUNK_BYTES) as usize];
-            file.read_exact_at(&mut chunk, offset).map(|()| (chunk, left))
-        })
-        .await?;
+            file.read_exact(&mut chunk).map(|()| (chunk, left))
+        });
+        let (chunk, left) = read.await?;
         if left <= CHUNK_BYTES {
             lock(&self.files).remove(&id);
         }
@@ -98,8 +114,8 @@ impl Transfers {
         chunk: Blob,
         now: Duration,
     ) -> Result<(), Error> {
-        let file = self.get(id, now)?;
-        blocking(move || file.write_all_at(&chunk.0, offset)).await
+        let mut file = self.get(id, offset, now)?;
+        self.blocking(move || file.write_all(&chunk.0)).await
     }
 
     pub(crate) fn take(&self, id: u64) -> Result<Spool, Error> {
@@ -110,21 +126,27 @@ impl Transfers {
         lock(&self.files).retain(|_, (_, used_at)| now < *used_at + IDLE_TIMEOUT);
     }
 
-    fn get(&self, id: u64, now: Duration) -> Result<Arc<File>, Error> {
+    /// Runs work on the files, which may block.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let (sender, done) = oneshot::channel();
+        self.scratch.run(Box::new(move || drop(sender.send(work())))).await;
+        let done = done.await.unwrap_or_else(|_| Err(io::Error::other("its thread has panicked")));
+        done.map_err(|error| {
+            Error::Unavailable(format!("the host cannot keep the backup: {error}"))
+        })
+    }
+
+    fn get(&self, id: u64, position: u64, now: Duration) -> Result<Spool, Error> {
         let mut files = lock(&self.files);
         let (file, used_at) = files.get_mut(&id).ok_or_else(ended)?;
         *used_at = now;
-        Ok(file.file.clone())
+        Ok(Spool { position, ..file.clone() })
     }
 }
 
 fn ended() -> Error {
     Error::unavailable("the host has restarted, or has ended the transfer of the backup")
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, Error> {
-    let done = tokio::task::spawn_blocking(work).await.map_err(Error::unavailable)?;
-    done.map_err(|error| Error::Unavailable(format!("the host cannot keep the backup: {error}")))
 }

@@ -1,10 +1,10 @@
-//! What the simulator does not run: sockets, backups, and hosts that come and go.
+//! The service with real sockets, threads and files, which the simulator replaces.
 
 mod counters;
 mod port;
 
 use std::io::Cursor;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jangada::NodeId;
 use jangada_shards::{Client, Error, Health, LocalCluster, Settings, Span};
@@ -127,11 +127,8 @@ async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_continues_a_rang
     let mut cluster = LocalCluster::start(3, Settings::for_tests(), Counters::default).await?;
     let (last, client) = (NodeId(3), cluster.client());
     client.create_with("a", add("x", 1)).await?;
-    let health =
-        cluster.until(|health| is_tidy(health) && health.ranges().any(|own| own.lag() == 0)).await;
-    let range = health.shards[0].ranges[0].group;
+    cluster.until(|health| is_tidy(health) && health.ranges().any(|own| own.lag() == 0)).await;
     client.add_host(NodeId(4), "127.0.0.1:1").await?;
-    assert_invalid(client.force_range(range, last).await, "recovers by itself");
     for id in 1..=3 {
         cluster.stop_host(NodeId(id)).await;
     }
@@ -141,7 +138,17 @@ async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_continues_a_rang
     for problem in ["the directory has no leader", "host 4 does not", "of \"a\" has no leader"] {
         assert!(problems.contains(problem), "{problems}");
     }
-    client.force_range(range, last).await?;
+    let began = Instant::now();
+    for (lost, advice) in [([1, 2, 3], "host 3 still runs"), ([1, 2, 5], "host 4 may have")] {
+        let hasty = client.with_timeout(Duration::from_secs(2));
+        // A busy machine may let the call time out before the host has answered.
+        while !hasty.force_ranges(&lost.map(NodeId)).await.unwrap_err().to_string().contains(advice)
+        {
+            assert!(began.elapsed() < Duration::from_secs(300), "no error says {advice:?}");
+        }
+    }
+    assert_eq!(client.force_ranges(&[1, 2, 4].map(NodeId)).await?, []);
     assert_eq!(client.propose("a", add("x", 1)).await?, 2);
+    client.backup("a", Cursor::new(Vec::new())).await?;
     Ok(())
 }

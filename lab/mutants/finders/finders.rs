@@ -172,7 +172,7 @@ fn store_world_with_slow_syncs(seed: u64) -> Option<String> {
     failure_of(&StoreScenario, &Plan { faults, ..plan(3, seed) })
 }
 
-/// Scripted splits and removals on hosts with many groups.
+/// Scripted splits, removals and losses on hosts with many groups.
 fn sharded_histories(states: &mut u64) -> Option<String> {
     let histories = [
         sharded::split_keeps_the_member_that_a_message_has_created,
@@ -188,6 +188,10 @@ fn sharded_histories(states: &mut u64) -> Option<String> {
         sharded::session_of_one_half_is_refused_by_the_other,
         sharded::balancer_passes_over_a_member_that_is_still_applying,
         sharded::blocked_leader_is_visible_and_can_be_moved_away,
+        sharded::forced_range_does_not_serve_the_keys_of_a_split_that_it_missed,
+        sharded::forced_range_takes_back_the_keys_of_a_lost_half,
+        sharded::the_most_complete_replica_is_forced,
+        sharded::backup_from_a_replica_that_lags_has_the_newest_write,
     ];
     histories.into_iter().find_map(|history| {
         *states += 1;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use jangada::NodeId;
+use jangada::driver::Clock;
 use jangada_shards::Error;
 use jangada_shards::driver::{Request, Response, Runtime};
 use tokio::sync::oneshot;
@@ -44,8 +45,8 @@ struct SimRuntime {
     world: Sender<Wakeup>,
 }
 
-/// A host's address for clients is its ID. Sending to the world fails only while that is dropped.
-impl Runtime for SimRuntime {
+/// Sending to the world fails only while that is dropped.
+impl Clock for SimRuntime {
     fn now(&self) -> Duration {
         Duration::from_micros(self.now_us.load(Ordering::Relaxed))
     }
@@ -55,7 +56,10 @@ impl Runtime for SimRuntime {
         drop(self.world.send(Wakeup::Timer((self.now() + time).as_micros() as u64, alarm)));
         rung.map(drop).boxed()
     }
+}
 
+/// A host's address for clients is its ID.
+impl Runtime for SimRuntime {
     fn is_connected(&self, _address: &str) -> bool {
         self.reaches_all
     }

@@ -2,13 +2,15 @@
 //! happen, and all others once in each period.
 //!
 //! No replicated system survives the loss of a majority's data, and any three hosts may form a
-//! group. So only one disk in a run loses durable data, and only once.
+//! group. So only one disk in a run loses durable data, and only once. A run that loses whole hosts
+//! damages no disk.
 
 use jangada::NodeId;
 use jangada_sim::world::topology::Topology;
 use jangada_sim::world::{DRIFT, FAULT_PERIOD};
 use jangada_sim::{Fault, Moment, SECTOR_BYTES, SimDisk};
 
+use crate::departures::Departure;
 use crate::process::Death;
 use crate::world::{Event, ProcessEvent, World};
 
@@ -184,7 +186,10 @@ impl World {
     }
 
     fn may_damage(&self, host: NodeId) -> bool {
-        self.damage.is_none() && self.answered > 0 && !self.checker.is_one_of_two(host)
+        self.damage.is_none()
+            && self.answered > 0
+            && self.setup.departure != Departure::Loss
+            && !self.checker.is_one_of_two(host)
     }
 
     fn inject_network_faults(&mut self) {

@@ -12,11 +12,12 @@ use jangada::driver::{
 use jangada::{GroupId, Index, NodeId, RoleKind, Term};
 use jangada_net::{PeerMessage, Route};
 use jangada_raft::{Raft, SoftState};
+use jangada_shards::Span;
 use jangada_sim::invariants::{Durable, Invariants, Violation, Written};
 use jangada_wal::Recovered;
 
 use crate::journal::{Journal, Name};
-use crate::machine::Applied;
+use crate::restored::{real, small, small_batch, small_log, small_message};
 use crate::world::Stopped;
 
 /// A violation, with the group that it concerns.
@@ -40,6 +41,8 @@ struct MemberRecord {
     /// Whether its log has ever been opened.
     exists: bool,
     is_removed: bool,
+    /// Whether another member was forced, so that this one belongs to a history that has ended.
+    is_given_up: bool,
     /// `None` until its current process has stepped it.
     seen: Option<Seen>,
 }
@@ -57,8 +60,12 @@ struct GroupRecord {
     is_deleted: bool,
     /// Whether it has served a client, or a host has seen it in the directory.
     is_listed: bool,
-    /// The last write that any member has applied.
-    write_index: Index,
+    /// Its keys, and the entry with which it has dropped the others.
+    span: Option<(Span, Index)>,
+    /// The member that was forced to be its only voter.
+    forced: Option<NodeId>,
+    /// While it is suspended: the last entry that was written by force.
+    suspended_at: Option<Index>,
     /// Its voters after the newest change that is complete, and the entry of that change.
     voters: Vec<NodeId>,
     changed_at: Index,
@@ -76,6 +83,8 @@ pub(crate) struct Checker {
     pub(crate) inspections: u64,
     /// The host whose disk has lost durable data.
     pub(crate) damaged: Option<NodeId>,
+    /// The hosts that are lost for good.
+    pub(crate) lost: Vec<NodeId>,
     /// The first violation.
     pub(crate) finding: Option<Finding>,
 }
@@ -185,16 +194,18 @@ impl Checker {
             Some(partner) => record.partners.insert(host_of(member), host_of(partner)),
             None => record.partners.remove(&host_of(member)),
         };
-        let before = record.members.entry(member).or_default().seen.replace(seen);
-        if before == Some(seen) {
+        let own = record.members.entry(member).or_default();
+        let before = own.seen.replace(seen);
+        if before == Some(seen) || own.is_given_up {
             return false;
         }
 
         raft.check_invariants();
-        let (invariants, term_at) = (&mut record.invariants, |index| raft.term_at(index));
+        let (invariants, last) = (&mut record.invariants, raft.last_index());
+        let term_at = |index| raft.term_at(real(index, last));
         let checked = invariants
-            .check_state(member, seen.soft_state, seen.commit, raft.last_index(), &term_at)
-            .and_then(|()| invariants.check_hash(member, seen.applied, applied.hash));
+            .check_state(member, seen.soft_state, small(seen.commit), small(last), &term_at)
+            .and_then(|()| invariants.check_hash(member, small(seen.applied), applied.hash));
         record.follow_voters(place, applied, journal);
         self.judge(group, checked);
         self.follow_split(place, applied, journal);
@@ -215,8 +226,8 @@ impl Checker {
         if let PeerMessage::Raft(message) = message {
             let from = member_id(route.from_generation, from);
             let to = member_id(route.to_generation, to);
-            let checked = record.invariants.check_message(from, to, message);
-            self.judge(group, checked);
+            let checked = record.invariants.check_message(from, to, &small_message(message));
+            self.judge_member(Place { group, member: from }, checked);
         }
     }
 
@@ -225,7 +236,8 @@ impl Checker {
         match request {
             LogRequest::Write(batches) => {
                 for (place, batch) in batches {
-                    self.record(place.group).invariants.begin_write(place.member, batch.into());
+                    let written = small_batch(batch.into());
+                    self.record(place.group).invariants.begin_write(place.member, written);
                     let (after, last, state) = (batch.after, batch.last, batch.hard_state);
                     journal
                         .detail(*place, format_args!("writes after #{after}: {last:?} {state:?}"));
@@ -236,7 +248,7 @@ impl Checker {
                 }
             }
             LogRequest::Open { origin: Origin::Existing | Origin::Forced { .. }, .. } => {}
-            LogRequest::Open { place, origin, .. } => self.created(host, *place, *origin, journal),
+            LogRequest::Open { place, origin, .. } => self.created(host, *place, origin, journal),
             LogRequest::MarkLoss => journal.note(host, format_args!("marks a loss in its log")),
             _ => {}
         }
@@ -252,7 +264,7 @@ impl Checker {
         match response {
             LogResponse::Event(place, Event::LogWritten(_)) => {
                 let checked = self.record(place.group).invariants.finish_write(place.member);
-                self.judge(place.group, checked);
+                self.judge_member(*place, checked);
             }
             LogResponse::Event(_, Event::LogRead { .. }) => {}
             LogResponse::Event(place, event) => journal.detail(*place, format_args!("{event:?}")),
@@ -284,28 +296,90 @@ impl Checker {
         let what =
             format_args!("opens its log: {hard_state:?}, {last:?}, recovering: {recovering}");
         journal.detail(place, what);
-        let GroupRecord { invariants, members, .. } = self.record(place.group);
-        let record = members.entry(member).or_default();
+        let group = self.record(place.group);
+        let record = group.members.entry(member).or_default();
         record.seen = None;
+        let log = small_log(range);
         if !std::mem::replace(&mut record.exists, true) {
-            // A new member begins with a term that no batch has written.
-            let durable = Durable { hard_state: *hard_state, last };
-            let first = Written { durable, after: Index(0), terms: Vec::new(), reset: None };
-            invariants.begin_write(member, first);
+            // A new member begins with a term that no batch has written, and perhaps with a backup.
+            let durable = Durable { hard_state: *hard_state, last: log.last_log_id() };
+            let terms = Vec::from_iter((last.index > Index(0)).then_some(last.term));
+            let first = Written { durable, after: Index(0), terms, reset: None };
+            group.invariants.begin_write(member, first);
         }
-        let checked = invariants.check_recovery(member, *hard_state, range);
-        self.judge(place.group, checked);
+        let is_alone = recovered.configuration.forced && recovered.configuration.voters == [member];
+        if is_alone && group.forced != Some(member) {
+            return self.forced(place, recovered, journal);
+        }
+        let checked = group.invariants.check_recovery(member, *hard_state, &log);
+        self.judge_member(place, checked);
     }
 
-    /// If no member has applied this command's entry before: the group that was created for the
-    /// shard, and from which the command's range descends.
-    pub(crate) fn origin_of_new(&mut self, applied: &Applied) -> Option<GroupId> {
-        let record = self.record(applied.group);
-        if applied.context.index <= record.write_index {
-            return None;
+    /// Begins a group's history anew from a forced member. No other member that remains may know of
+    /// a committed entry that this one lacks.
+    fn forced(&mut self, place: Place, recovered: &Recovered, journal: &mut Journal) {
+        let Recovered { hard_state, range, .. } = recovered;
+        let record = self.groups.entry(place.group).or_default();
+        let committed = record.invariants.committed();
+        // The forced entries have a new term. The lost members may have used that term too, for other
+        // entries, so these are shown to the invariants only once the old history has ended.
+        let (log, term) = (small_log(range), hard_state.term);
+        let is_forced = |index: &u64| log.term_at(Index(*index)) == Some(term);
+        let count = (1..=log.last.0).rev().take_while(is_forced).count();
+        let after = Index(log.last.0 - count as u64);
+        let held = record.invariants.forced(place.member, *hard_state, &log.prefix(after));
+        let durable = Durable { hard_state: *hard_state, last: log.last_log_id() };
+        let forced = Written { durable, after, terms: vec![term; count], reset: None };
+        record.invariants.begin_write(place.member, forced);
+        record.invariants.finish_write(place.member).expect("appending replaces no entry");
+        journal.count("ranges forced");
+        journal.add("ranges forced that lost entries", (held < committed).into());
+        journal.note(place, format_args!("is forced, with {held} of {committed} entries"));
+        let is_second = record.forced.replace(place.member).is_some();
+        record.suspended_at = Some(range.last);
+        record.changed_at = record.changed_at.min(real(held, range.last));
+        record.span.take_if(|(_, index)| small(*index) > held);
+        let mut ahead = None;
+        for (id, other) in record.members.iter_mut().filter(|(id, _)| **id != place.member) {
+            other.is_given_up = true;
+            let remains = !other.is_removed && !self.lost.contains(&host_of(*id));
+            if remains && other.seen.is_some_and(|seen| small(seen.commit) > held) {
+                ahead = Some(host_of(*id));
+            }
         }
-        (record.write_index, record.is_listed) = (applied.context.index, true);
-        std::iter::successors(Some(applied.group), |child| self.parent(*child)).last()
+        let host = host_of(place.member);
+        if is_second || self.lost.is_empty() {
+            let seen = format!("host {host} forces its member");
+            self.fail(Some(place.group), "a group is forced once, and only after a loss", seen);
+        } else if let Some(ahead) = ahead {
+            let seen = format!("host {host} is forced, but host {ahead} has more");
+            self.fail(Some(place.group), "a forced group loses only what the lost hosts had", seen);
+        }
+    }
+
+    /// Records that a member has dropped the keys outside `span`, at the entry `index`. Returns
+    /// whether a suspended range thereby resumes.
+    pub(crate) fn kept(&mut self, group: GroupId, index: Index, span: &Span) -> bool {
+        let record = self.record(group);
+        if record.span.as_ref().is_none_or(|(_, known)| *known <= index) {
+            record.span = Some((span.clone(), index));
+        }
+        record.suspended_at.take_if(|forced| *forced < index).is_some()
+    }
+
+    /// Whether a group was forced, and has not resumed since.
+    pub(crate) fn is_suspended(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_some_and(|record| record.suspended_at.is_some())
+    }
+
+    /// The keys of a range, if it has applied a claim or a split.
+    pub(crate) fn span(&self, group: GroupId) -> Option<&Span> {
+        self.groups.get(&group)?.span.as_ref().map(|(span, _)| span)
+    }
+
+    /// The group that was created or restored for a shard, and from which this one descends.
+    pub(crate) fn origin(&self, group: GroupId) -> GroupId {
+        std::iter::successors(Some(group), |child| self.parent(*child)).last().unwrap_or(group)
     }
 
     fn record(&mut self, group: GroupId) -> &mut GroupRecord {
@@ -314,6 +388,12 @@ impl Checker {
 
     fn parent(&self, group: GroupId) -> Option<GroupId> {
         self.groups.get(&group)?.parent
+    }
+
+    fn judge_member(&mut self, Place { group, member }: Place, checked: Result<(), Violation>) {
+        if checked.is_err() && !self.record(group).members.entry(member).or_default().is_given_up {
+            self.judge(group, checked);
+        }
     }
 
     fn judge(&mut self, group: GroupId, checked: Result<(), Violation>) {
@@ -326,11 +406,11 @@ impl Checker {
 
     /// Checks that a new member is none that has existed before, since that would have forgotten
     /// its votes. Only a damaged disk may have forgotten the member itself.
-    fn created(&mut self, host: NodeId, place: Place, origin: Origin, journal: &mut Journal) {
+    fn created(&mut self, host: NodeId, place: Place, origin: &Origin, journal: &mut Journal) {
         let generation = generation_of(place.member);
         journal.count("members created");
         journal.note(place, format_args!("creates generation {generation}: {origin:?}"));
-        if origin == Origin::Founder {
+        if *origin == Origin::Founder {
             self.record(place.group).founder = Some(host);
         }
         if self.exists(place) && self.damaged != Some(host) {
@@ -348,9 +428,10 @@ impl Checker {
         }
         let old = self.record(place.group);
         let new = GroupRecord {
-            invariants: old.invariants.fork(index),
+            invariants: old.invariants.fork(small(index)),
             parent: Some(place.group),
-            write_index: index,
+            // The half of a group that is still alone inherits the forced configuration.
+            forced: old.forced.filter(|_| applied.membership.configuration().forced),
             voters: old.voters.clone(),
             changed_at: index,
             ..GroupRecord::default()

@@ -3,6 +3,7 @@
 //! A request that waits for a dead leader takes seconds. Clients that waited for it would leave the
 //! other ranges idle just while faults strike, so requests begin at random times instead.
 
+use std::io::Cursor;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use jangada_shards::driver::{RangeCommand, RangeReply};
 use jangada_shards::{Client, Error};
 
 use crate::application::{Kind, Operation};
+use crate::departures::FIRST;
 use crate::executor::{OUTSIDE, Slot};
 use crate::journal::Subject;
 use crate::machine::{Command, Observed, ObservedRange};
@@ -39,7 +41,8 @@ pub(crate) type Answer = Result<Outcome, Error>;
 impl World {
     /// A client that knows some of the hosts. One in three reaches no others.
     pub(crate) fn new_client(&mut self) -> Client<Observed> {
-        let seeds = [(); 2].map(|()| self.load.between(1, self.setup.founders()));
+        let [one, other] = [(); 2].map(|()| self.load.between(1, self.setup.founders()));
+        let seeds = [one, other, FIRST.0];
         let reaches_all = self.load.below(3) > 0;
         Client::on(
             self.runtime_beside(NodeId(seeds[0]), reaches_all),
@@ -152,37 +155,58 @@ impl World {
         slot
     }
 
-    /// Creates or deletes a shard, again and again until that has succeeded. Two clients may race
-    /// to create it.
+    /// Creates, restores or deletes a shard, again and again until that has succeeded. Two clients
+    /// may race to create or to restore it.
     pub(crate) fn change_shard(&mut self, shard: usize, goal: Existence) {
         let (name, is_begun) = (SHARDS[shard], self.model.existence(shard) == Existence::Unknown);
-        if self.is_calm && !is_begun {
-            return;
-        }
+        self.changes[shard] += 1;
         self.model.set(shard, Existence::Unknown);
         let creates = goal == Existence::Present;
+        if !is_begun {
+            self.restores[shard] =
+                self.backup.clone().filter(|_| creates && self.load.below(2) == 0);
+            if let Some(backup) = &self.restores[shard] {
+                self.model.restore(shard, &backup.parts);
+            }
+        }
+        let backup = self.restores[shard].clone();
+        let what = match (creates, &backup) {
+            (true, None) => "shards created",
+            (true, Some(_)) => "shards restored",
+            (false, _) => "shards deleted",
+        };
         let count = if creates { self.load.between(1, 2) } else { 1 };
-        let calls = (0..count).map(|_| self.any_client()).map(|client| async move {
-            if creates { client.create(name).await } else { client.delete(name).await }
+        let calls = (0..count).map(|_| (self.any_client(), backup.clone()));
+        let calls = calls.map(|(client, backup)| async move {
+            match backup {
+                Some(backup) => match client.restore(name, Cursor::new(&backup.bytes)).await {
+                    Err(Error::Invalid(reason)) if reason.contains("exists;") => Ok(false),
+                    restored => restored.map(|()| true),
+                },
+                None if creates => client.create(name).await,
+                None => client.delete(name).await,
+            }
         });
         let calls = join_all(calls);
         self.spawn(OUTSIDE, calls, move |world, results| {
-            let what = if creates { "shards created" } else { "shards deleted" };
             world.journal.note(Subject::default(), format_args!("{what}: {name}, {results:?}"));
             let winners = results.iter().filter(|result| **result == Ok(true)).count();
             if winners > 1 || winners == 0 && !is_begun && results.iter().all(Result::is_ok) {
                 let seen = format!("the calls for {name} return {results:?}");
                 world.checker.fail(None, "one call creates a shard, and one deletes it", seen);
             }
+            let next = |goal| Event::ChangeShard { shard, goal, changes: world.changes[shard] };
+            let (again, deletion, creation) =
+                (next(goal), next(Existence::Absent), next(Existence::Present));
             if !results.iter().any(Result::is_ok) {
-                return world.schedule(THINK_US, Event::ChangeShard(shard, goal));
+                return world.schedule(THINK_US, again);
             }
             world.journal.count(what);
             world.model.set(shard, goal);
             match creates {
                 true if shard == 0 => {}
-                true => world.schedule(LIFE_US, Event::ChangeShard(shard, Existence::Absent)),
-                false => world.schedule(VACANCY_US, Event::ChangeShard(shard, Existence::Present)),
+                true => world.schedule(LIFE_US, deletion),
+                false => world.schedule(VACANCY_US, creation),
             }
         });
     }

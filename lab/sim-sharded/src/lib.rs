@@ -8,7 +8,8 @@
 //! | `setup` | what a seed decides before a run: hosts, threads, limits and fault rates |
 //! | `world` | the queue of events, which alone changes the world |
 //! | `process`, `threads`, `background`, `network` | what a runtime does for a host |
-//! | `joining` | a host that joins during the run |
+//! | `joining`, `departures` | hosts that join during the run, and those that are removed or lost |
+//! | `backups`, `restored` | backups of the shards, and the logs of groups that are restored |
 //! | `simulation`, `application`, `machine` | the user's service, and how the hosts run it |
 //! | `store` | the service of the world `sharded` |
 //! | `executor`, `calls`, `clients`, `operator` | requests, as futures of real clients and handles |
@@ -22,10 +23,12 @@ pub mod histories;
 
 mod application;
 mod background;
+mod backups;
 mod calls;
 mod chaos;
 mod checker;
 mod clients;
+mod departures;
 mod executor;
 mod joining;
 mod journal;
@@ -36,6 +39,7 @@ mod operator;
 mod process;
 mod report;
 mod rest;
+mod restored;
 mod setup;
 mod simulation;
 mod store;

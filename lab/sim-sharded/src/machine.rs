@@ -6,14 +6,43 @@ use std::sync::mpsc::Sender;
 
 use jangada::driver::Place;
 use jangada::host::Machines;
-use jangada::raw::Versions;
+use jangada::raw::{COMMAND_VERSION_MAX, Versions};
 use jangada::replica::Replica;
-use jangada::{Context, GroupId, IntoReplica, Placement, Snapshot, StateMachine, View};
+use jangada::{Context, GroupId, Index, IntoReplica, Placement, Snapshot, StateMachine, View};
 use jangada_shards::driver::Range;
 use jangada_shards::{Key, Shard, Span, Splittable};
 use serde::{Deserialize, Serialize};
 
 use crate::application::{Application, Operation, Shown, State};
+
+/// Comes before the [`History`] in a snapshot, so that it can be found in a backup.
+const HISTORY_MARK: [u8; 8] = *b"\xf0history";
+
+/// Names the sequence of all clients' commands that have led to a state: a hash over those
+/// commands. It is part of the state, so it follows the state through splits and backups. The
+/// default is the empty sequence.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct History(u64);
+
+impl History {
+    /// The history of the first snapshot within these bytes.
+    pub(crate) fn find(bytes: &[u8]) -> Option<History> {
+        let marked = bytes.windows(16).find(|window| window.starts_with(&HISTORY_MARK))?;
+        Some(History(u64::from_le_bytes(marked[8..].try_into().ok()?)))
+    }
+}
+
+/// What a member has done to its state.
+pub(crate) enum Observation {
+    Applied(Applied),
+    /// At the entry `index`, it has dropped the keys outside `span`.
+    Kept {
+        group: GroupId,
+        index: Index,
+        span: Span,
+        history: History,
+    },
+}
 
 /// A client's command that a member has applied.
 pub(crate) struct Applied {
@@ -21,6 +50,9 @@ pub(crate) struct Applied {
     pub(crate) context: Context,
     pub(crate) command: Operation,
     pub(crate) reply: Shown,
+    /// The state's history before and after the command.
+    pub(crate) before: History,
+    pub(crate) after: History,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -31,8 +63,9 @@ pub(crate) enum Command {
 
 pub(crate) struct Observed {
     state: Box<dyn State>,
+    history: History,
     group: GroupId,
-    observer: Sender<Applied>,
+    observer: Sender<Observation>,
 }
 
 pub(crate) type ObservedRange = Range<Observed>;
@@ -42,22 +75,32 @@ impl StateMachine for Observed {
     /// The command's ID, and the digest of the application's reply.
     type Reply = (usize, u64);
 
+    /// The type reads the backups of every version. What a host's program supports is up to
+    /// [`Ranges::versions`].
+    const COMMAND_VERSION: u16 = COMMAND_VERSION_MAX;
+
     /// The checksum enters the running hash, so the checker compares whole states this often. It
     /// ends a batch, so a smaller value would keep long batches from being tested.
     const CHECKSUM_INTERVAL: u64 = 16;
 
     fn apply(&mut self, command: Command, context: &Context) -> (usize, u64) {
-        let command = match command {
-            Command::Client(command) => command,
+        let (group, before) = (self.group, self.history);
+        let (observation, result) = match command {
             Command::Keep(span) => {
-                self.state.keep(span, context);
-                return (0, 0);
+                self.state.keep(span.clone(), context);
+                (Observation::Kept { group, index: context.index, span, history: before }, (0, 0))
+            }
+            Command::Client(command) => {
+                let reply = self.state.apply(&command, context);
+                let result = (command.id, reply.digest);
+                let after =
+                    History(jangada::digest(&(before.0, command.id, context.index, context.time)));
+                self.history = after;
+                let applied = Applied { group, context: *context, command, reply, before, after };
+                (Observation::Applied(applied), result)
             }
         };
-        let reply = self.state.apply(&command, context);
-        let result = (command.id, reply.digest);
-        let applied = Applied { group: self.group, context: *context, command, reply };
-        self.observer.send(applied).expect("the world outlives its state machines");
+        self.observer.send(observation).expect("the world outlives its state machines");
         result
     }
 
@@ -72,10 +115,17 @@ impl StateMachine for Observed {
 
 impl Snapshot for Observed {
     fn view(&self) -> View {
-        self.state.view()
+        let (History(history), state) = (self.history, self.state.view());
+        View::new(move |output| {
+            output.write_all(&[HISTORY_MARK, history.to_le_bytes()].concat())?;
+            state.write_to(output)
+        })
     }
 
     fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
+        let mut marked = [0; 16];
+        input.read_exact(&mut marked)?;
+        self.history = History::find(&marked).ok_or(io::ErrorKind::InvalidData)?;
         self.state.load(input)
     }
 }
@@ -121,7 +171,7 @@ pub(crate) struct Ranges {
     pub(crate) application: Arc<Application>,
     pub(crate) placement: Placement,
     pub(crate) command_version: u16,
-    pub(crate) observer: Sender<Applied>,
+    pub(crate) observer: Sender<Observation>,
 }
 
 impl Machines for Ranges {
@@ -133,7 +183,8 @@ impl Machines for Ranges {
 
     fn open(&self, Place { group, .. }: Place) -> Result<Self::Machine, String> {
         let state = (self.application.empty)();
-        let shard = Observed { state, group, observer: self.observer.clone() };
+        let shard =
+            Observed { state, history: History::default(), group, observer: self.observer.clone() };
         Range::in_memory(shard, self.placement).into_replica().map_err(|error| error.to_string())
     }
 }

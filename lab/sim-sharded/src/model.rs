@@ -4,7 +4,12 @@
 //! return. The model applies it at that moment too. A query must then give the answer of some
 //! version that the model has had during the query. Together, that is linearizability, and it needs
 //! no search for an order.
+//!
+//! A restore and a forced range go back in time, and each range to a moment of its own. The model
+//! then *adopts* the [`History`] of such a range for its keys: it replaces the commands for those
+//! keys by the ones in that history, and applies all commands again to an empty state.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -13,13 +18,14 @@ use jangada_shards::{Error, Key, Span};
 use jangada_sim::invariants::Violation;
 
 use crate::application::{Application, Kind, Operation, Shown, State};
-use crate::machine::Applied;
+use crate::machine::{Applied, History};
 
 pub(crate) const AS_UNSPLIT: &str = "each reply is the one that an unsplit state gives";
 const APPLIED_ONCE: &str = "a command is applied once, or never if its client is told so";
 const EXISTS: &str = "a shard serves from its creation to its deletion, and only then";
+const BACKUP_IS_COMPLETE: &str = "a backup holds every command that was applied before it began";
 
-/// The names of the shards. The first is never deleted.
+/// The names of the shards. The first is deleted only if it has lost keys.
 pub(crate) const SHARDS: [&str; 3] = ["main", "tenant-1", "tenant-2"];
 
 /// Whether a shard exists, as far as its owner has been told.
@@ -40,10 +46,22 @@ pub(crate) enum Outcome {
 }
 
 #[derive(Default)]
-struct History {
+struct ShardModel {
     versions: Vec<(Existence, Box<dyn State>)>,
-    /// For each shard that has had this name, the group from which all its ranges descend.
-    origins: Vec<Option<GroupId>>,
+    /// The commands that have led to the last version, oldest first.
+    commands: Vec<History>,
+    /// The first key of each range with which the shard began, and the group of that range. All its
+    /// other ranges descend from those.
+    origins: BTreeMap<Key, Option<GroupId>>,
+}
+
+/// The last command of a [`History`].
+struct Link {
+    before: History,
+    call: usize,
+    context: Context,
+    /// Numbers the links of a run.
+    number: usize,
 }
 
 struct Call {
@@ -51,21 +69,39 @@ struct Call {
     operation: Operation,
     /// The shard's version when the call began.
     version: usize,
-    /// The digest of the reply, once the command is applied.
-    applied: Option<u64>,
+    /// The digests of the command's replies. There are several only if a forced range has lost it.
+    replies: Vec<u64>,
+    /// Whether the command is applied, and not lost.
+    is_applied: bool,
     is_refused: bool,
 }
 
 pub(crate) struct Model {
     application: Arc<Application>,
-    shards: [History; SHARDS.len()],
+    shards: [ShardModel; SHARDS.len()],
     /// All requests, by their IDs.
     calls: Vec<Call>,
+    links: BTreeMap<History, Link>,
+    /// The shard of each group from which a range descends that has applied a command.
+    owners: BTreeMap<GroupId, usize>,
+    /// Those groups of shards that have been deleted.
+    former: BTreeSet<GroupId>,
+    /// The requests below this ID began before the last forced range resumed. Forcing may revive a
+    /// command that was refused because a later leader had overwritten it.
+    forced_below: usize,
 }
 
 impl Model {
     pub(crate) fn new(application: Arc<Application>) -> Model {
-        let mut model = Model { application, shards: Default::default(), calls: Vec::new() };
+        let mut model = Model {
+            application,
+            shards: Default::default(),
+            calls: Vec::new(),
+            links: BTreeMap::new(),
+            owners: BTreeMap::new(),
+            former: BTreeSet::new(),
+            forced_below: 0,
+        };
         (0..SHARDS.len()).for_each(|shard| model.set(shard, Existence::Absent));
         model
     }
@@ -75,15 +111,86 @@ impl Model {
     }
 
     pub(crate) fn set(&mut self, shard: usize, existence: Existence) {
-        let History { versions, origins } = &mut self.shards[shard];
+        let ShardModel { versions, commands, origins } = &mut self.shards[shard];
         let state = match versions.last().filter(|_| existence != Existence::Absent) {
             Some((_, state)) => state.copy(),
             None => {
-                origins.push(None);
+                let owned = self.owners.iter().filter(|(_, owner)| **owner == shard);
+                self.former.extend(owned.map(|(origin, _)| *origin));
+                *origins = BTreeMap::from([(Key::default(), None)]);
+                commands.clear();
                 (self.application.empty)()
             }
         };
         versions.push((existence, state));
+    }
+
+    /// Gives a shard whose creation begins the state of a backup.
+    pub(crate) fn restore(&mut self, shard: usize, parts: &[(Span, History)]) {
+        self.shards[shard].origins =
+            parts.iter().map(|(span, _)| (span.start.clone(), None)).collect();
+        self.adopt(shard, parts);
+    }
+
+    /// Follows a forced range that descends from `origin`, and that resumes with these keys.
+    pub(crate) fn resume(&mut self, origin: GroupId, span: Span, history: History) {
+        self.forced_below = self.calls.len();
+        let Some(&shard) = self.owners.get(&origin).filter(|_| !self.former.contains(&origin))
+        else {
+            return;
+        };
+        let before = self.applied(shard);
+        self.adopt(shard, &[(span, history)]);
+        for (commands, is_applied) in [(before, false), (self.applied(shard), true)] {
+            for command in commands {
+                self.calls[self.links[&command].call].is_applied = is_applied;
+            }
+        }
+    }
+
+    /// The commands that have led to a shard's present state.
+    pub(crate) fn applied(&self, shard: usize) -> Vec<History> {
+        self.shards[shard].commands.clone()
+    }
+
+    /// Checks that a backup has the commands `applied`, unless the shard itself has lost them.
+    pub(crate) fn check_backup(
+        &self,
+        shard: usize,
+        applied: &[History],
+        parts: &[(Span, History)],
+    ) -> Result<(), Violation> {
+        let held: BTreeSet<History> =
+            parts.iter().flat_map(|part| self.commands_of(part)).collect();
+        let kept: BTreeSet<&History> = self.shards[shard].commands.iter().collect();
+        match applied.iter().find(|command| kept.contains(command) && !held.contains(command)) {
+            Some(missing) => self.fail(self.links[missing].call, BACKUP_IS_COMPLETE, "is missing"),
+            None => Ok(()),
+        }
+    }
+
+    fn adopt(&mut self, shard: usize, parts: &[(Span, History)]) {
+        let mut commands = self.applied(shard);
+        commands.retain(|command| !parts.iter().any(|(span, _)| span.contains(self.key(command))));
+        commands.extend(parts.iter().flat_map(|part| self.commands_of(part)));
+        commands.sort_by_key(|command| self.links[command].number);
+        let mut state = (self.application.empty)();
+        for Link { call, context, .. } in commands.iter().map(|command| &self.links[command]) {
+            state.apply(&self.calls[*call].operation, context);
+        }
+        let existence = self.existence(shard);
+        self.shards[shard].versions.push((existence, state));
+        self.shards[shard].commands = commands;
+    }
+
+    /// The commands of a history that are for these keys, newest first.
+    fn commands_of(&self, (span, history): &(Span, History)) -> impl Iterator<Item = History> {
+        let all = std::iter::successors(Some(*history), |own| Some(self.links.get(own)?.before));
+        all.filter(|command| *command != History::default() && span.contains(self.key(command)))
+    }
+
+    fn key(&self, command: &History) -> &Key {
+        &self.calls[self.links[command].call].operation.key
     }
 
     /// The requests so far, oldest first, each with its shard.
@@ -95,22 +202,43 @@ impl Model {
     pub(crate) fn begin(&mut self, shard: usize, operation: &mut Operation) {
         operation.id = self.calls.len();
         let (operation, version) = (operation.clone(), self.shards[shard].versions.len() - 1);
-        self.calls.push(Call { shard, operation, version, applied: None, is_refused: false });
+        let replies = Vec::new();
+        let call =
+            Call { shard, operation, version, replies, is_applied: false, is_refused: false };
+        self.calls.push(call);
     }
 
-    /// Follows an entry that no replica has applied before, in a range that descends from `origin`.
-    pub(crate) fn apply(&mut self, applied: &Applied, origin: GroupId) -> Result<(), Violation> {
-        let Applied { command, context, reply, .. } = applied;
+    /// Records a command in a range that descends from `origin`. Returns false if another replica
+    /// has applied the same before.
+    pub(crate) fn record(&mut self, applied: &Applied, origin: GroupId) -> bool {
+        let Applied { command, context, reply, before, after, .. } = applied;
+        if self.links.contains_key(after) {
+            return false;
+        }
+        let number = self.links.len();
+        self.links
+            .insert(*after, Link { before: *before, call: command.id, context: *context, number });
         let call = &mut self.calls[command.id];
-        let History { versions, origins } = &mut self.shards[call.shard];
+        call.replies.push(reply.digest);
+        self.owners.insert(origin, call.shard);
+        true
+    }
+
+    /// Applies a command that has just been [recorded](Model::record), and compares the replies.
+    pub(crate) fn apply(&mut self, applied: &Applied, origin: GroupId) -> Result<(), Violation> {
+        let Applied { command, context, reply, after, .. } = applied;
+        let call = &mut self.calls[command.id];
+        let ShardModel { versions, commands, origins } = &mut self.shards[call.shard];
         let (existence, last) = versions.last().expect("a shard has a version");
         let (existence, mut state) = (*existence, last.copy());
         let expected = state.apply(command, context);
         versions.push((existence, state));
-        let (current, former) = origins.split_last_mut().expect("a shard has an origin");
-        let is_current =
-            !former.contains(&Some(origin)) && *current.get_or_insert(origin) == origin;
-        if call.applied.replace(reply.digest).is_some() || call.is_refused {
+        commands.push(*after);
+        let (_, current) =
+            origins.range_mut(..=&command.key).next_back().expect("each key has one");
+        let is_current = !self.former.contains(&origin) && *current.get_or_insert(origin) == origin;
+        let is_refused = call.is_refused && command.id >= self.forced_below;
+        if std::mem::replace(&mut call.is_applied, true) || is_refused {
             self.fail(command.id, APPLIED_ONCE, "is applied again, or after its refusal")
         } else if existence == Existence::Absent || !is_current {
             self.fail(command.id, EXISTS, "is applied by a shard that has been deleted")
@@ -132,10 +260,10 @@ impl Model {
         result: &Result<Outcome, Error>,
     ) -> Result<(), Violation> {
         self.calls[id].is_refused = result.as_ref().is_err_and(|error| !error.is_in_doubt());
-        let Call { shard, operation, version, applied, is_refused } = &self.calls[id];
+        let Call { shard, operation, version, replies, is_applied, is_refused } = &self.calls[id];
         let mut versions = self.shards[*shard].versions[*version..].iter().rev();
         match result {
-            Ok(Outcome::Reply(reply)) if applied.map(|digest| (id, digest)) != Some(*reply) => {
+            Ok(Outcome::Reply((own, reply))) if *own != id || !replies.contains(reply) => {
                 self.fail(id, APPLIED_ONCE, "gets a reply that is not its own")
             }
             Ok(Outcome::Answer(answer, end)) => {
@@ -153,7 +281,7 @@ impl Model {
                     None => self.fail(id, EXISTS, "is answered by a shard that has been deleted"),
                 }
             }
-            Err(error) if *is_refused && applied.is_some() => {
+            Err(error) if *is_refused && *is_applied && id >= self.forced_below => {
                 self.fail(id, APPLIED_ONCE, &format!("is applied, but fails with {error:?}"))
             }
             Err(Error::NotFound(_)) if versions.all(|(own, _)| *own == Existence::Present) => {

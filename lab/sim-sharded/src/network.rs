@@ -74,6 +74,8 @@ impl World {
         let invariant = match sent {
             // A host whose root member lags does not know the new host yet.
             Err(SendError::UnknownPeer) if to != from && self.is_new(to) => return sent,
+            // A member may still list a host that the root group has removed.
+            Err(SendError::UnknownPeer) if self.is_to_be_removed(to) => return sent,
             Err(SendError::UnknownPeer) => "messages go to other hosts",
             Err(SendError::Message(_)) => "every message can be encoded",
             _ => return sent,

@@ -1,8 +1,8 @@
 //! An operator who never leaves the groups alone.
 //!
 //! The balancer comes to rest after a while, and never begins two actions on one range. So this
-//! operator moves members away and back, splits ranges during their moves, drains a host, and gives
-//! up creations. Any operation may fail; the checks say what must hold all the same.
+//! operator moves members away and back, splits ranges during their moves, dismisses a host, and
+//! gives up creations. Any operation may fail; the checks say what must hold all the same.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -21,6 +21,10 @@ const PAUSE_US: (u64, u64) = (100_000, 1_200_000);
 /// How long after the beginning of a move its range is split: from before the first change of the
 /// configuration to after the last.
 const SPLIT_AFTER_US: (u64, u64) = (0, 40_000);
+
+/// In a run with a loss, one operation in this many is followed by it, after this time.
+const LOSS_ONE_IN: u64 = 12;
+const LOSS_AFTER_US: (u64, u64) = (0, 20_000);
 
 /// The name of a shard whose creations are given up, after up to this many milliseconds.
 pub(crate) const ABANDONED: &str = "abandoned";
@@ -41,13 +45,14 @@ impl World {
         let (mut ranges, directory) = (process.groups.list(), process.router.directory());
         ranges.retain(|range| {
             range.state == GroupState::Running
+                && !self.checker.is_suspended(range.id)
                 && range.hosts.len() == REPLICAS
                 && directory.ranges.contains_key(&range.id)
         });
         let kind = self.load.below(10);
         if kind == 0 {
-            return match self.load.below(8) {
-                0 if self.drained.is_none() => self.drain(host),
+            return match self.load.below(4) {
+                0 => self.dismiss(host),
                 _ => self.abandon_creation(),
             };
         }
@@ -55,6 +60,10 @@ impl World {
             return;
         }
         let range = self.load.pick(&ranges).clone();
+        // A loss is hardest to recover from while one of the ranges changes.
+        if self.load.below(LOSS_ONE_IN) == 0 {
+            self.schedule(LOSS_AFTER_US, Event::Lose(range.hosts.clone()));
+        }
         match kind {
             1 => self.transfer(host, &range),
             2..=4 => self.move_member(host, &range),
@@ -75,6 +84,11 @@ impl World {
     /// without adding ranges.
     pub(crate) fn split_anywhere(&mut self, host: NodeId, group: GroupId) {
         let Some(process) = &self.servers[host].process else { return };
+        // Only an agent could tell whether a range without a leader is about to be forced.
+        let is_led = process.groups.status(group).is_ok_and(|status| status.leader.is_some());
+        if !self.checker.lost.is_empty() && (!is_led || self.checker.is_suspended(group)) {
+            return;
+        }
         let directory = process.router.directory();
         let Some(entry) = directory.ranges.get(&group) else { return };
         let span = &entry.range.header.span;
@@ -96,6 +110,9 @@ impl World {
         let (group, former) = (range.id, range.hosts.clone());
         let mut others = self.servers.ids();
         others.retain(|other| !former.contains(other));
+        if others.is_empty() {
+            return;
+        }
         let (mut hosts, leaves) = (former.clone(), self.load.below(REPLICAS as u64) as usize);
         hosts[leaves] = *self.load.pick(&others);
         let (stays, returns) = (hosts[(leaves + 1) % REPLICAS], self.load.below(2) == 0);
@@ -136,20 +153,6 @@ impl World {
         };
         self.spawn(OUTSIDE, creating, |world, result| {
             world.journal.add("creations and deletions given up", result.is_err().into());
-        });
-    }
-
-    /// Asks for a host to be drained, again and again until it is.
-    fn drain(&mut self, host: NodeId) {
-        self.drained = Some(host);
-        let (client, runtime) = (self.any_client(), self.runtime_beside(host, true));
-        let draining = async move {
-            runtime.sleep(Duration::from_micros(PAUSE_US.0)).await;
-            client.drain(host).await
-        };
-        self.spawn(OUTSIDE, draining, move |world, result| {
-            world.journal.note(host, format_args!("was to be drained: {result:?}"));
-            if result.is_ok() { world.journal.count("hosts drained") } else { world.drain(host) }
         });
     }
 

@@ -22,6 +22,7 @@ use jangada_sim::world::clocks::Clocks;
 use jangada_sim::{Choices, SimDisk};
 use jangada_wal::Identity;
 
+use crate::backups::MemoryScratch;
 use crate::executor::Sleeper;
 use crate::machine::{Observed, ObservedRange, Ranges};
 use crate::network::address_of;
@@ -69,6 +70,8 @@ pub(crate) struct Server {
     pub(crate) command_version: u16,
     /// Whether a script keeps the host down.
     pub(crate) stays_down: bool,
+    /// Whether the host was removed or is lost, and so never starts again.
+    pub(crate) is_gone: bool,
     pub(crate) paused_until_us: u64,
     /// Until when no worker completes a job of a hosted group.
     pub(crate) blocked_until_us: u64,
@@ -121,6 +124,7 @@ impl Server {
             process: None,
             command_version: 1,
             stays_down: false,
+            is_gone: false,
             paused_until_us: 0,
             blocked_until_us: 0,
             late_until_us: 0,
@@ -171,7 +175,7 @@ impl World {
     /// Starts a host's process, unless it runs or is kept down.
     pub(crate) fn start(&mut self, host: NodeId) {
         let server = &self.servers[host];
-        if server.process.is_some() || server.stays_down {
+        if server.process.is_some() || server.stays_down || server.is_gone {
             return;
         }
         if self.has_yet_to_join(host) {
@@ -192,6 +196,8 @@ impl World {
             // restores the file.
             self.journal.count("refused logs");
             bit.flip(&server.log_disk);
+        } else if self.is_to_be_removed(host) && error.contains("removed") {
+            return self.retire(host, Death::Killed);
         } else if !server.has_dead_disk() && !server.is_full() {
             self.checker.fail(None, "a host starts", format!("host {host} does not: {error}"));
         }
@@ -299,14 +305,16 @@ impl World {
         let (root, groups) = (Handle::from(root), Groups::from(raw::Groups::new(shared.clone())));
         let hosts = std::iter::once(first).chain(others).enumerate();
         let endpoint = EndpointStart::new(&recovery, &settings, self.peer_settings(host));
+        let runtime = self.runtime_beside(host, true);
         let router = Router::new(RouterStart {
             root: root.clone(),
             groups: groups.clone(),
-            runtime: self.runtime_beside(host, true),
+            runtime: runtime.clone(),
             settings: self.setup.balancer(),
             address: host.to_string(),
             zone: self.setup.zone_of(host).to_string(),
-            folder: std::path::PathBuf::new(),
+            scratch: Arc::new(MemoryScratch(runtime)),
+            random: choices.bits(),
             saved: self.servers[host].saved.clone(),
         });
         let process = Process {

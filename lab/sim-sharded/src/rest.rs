@@ -15,6 +15,7 @@ use jangada_shards::driver::{Directory, covers_all_keys, plan};
 use jangada_sim::Rest;
 
 use crate::application::Kind;
+use crate::departures::FIRST;
 use crate::journal::{Name, Subject};
 use crate::model::{Existence, SHARDS};
 use crate::operator::REPLICAS;
@@ -93,7 +94,11 @@ impl World {
         self.journal.note(Subject::default(), format_args!("the faults stop"));
         self.stop_faults();
         (self.is_calm, self.has_agents) = (true, true);
-        let rest = self.come_to_rest()?;
+        // Without the directory, nothing is repaired.
+        let has_directory =
+            self.checker.lost.iter().filter(|host| host.0 <= self.setup.root_voters);
+        let has_directory = has_directory.count() as u64 <= self.setup.root_voters / 2;
+        let rest = if has_directory { self.come_to_rest()? } else { Rest::default() };
         self.use_all_keys()?;
         Ok(rest)
     }
@@ -155,8 +160,8 @@ impl World {
     }
 
     /// The first host's copy of the directory.
-    fn directory(&self) -> Arc<Directory> {
-        let process = self.servers[NodeId(1)].process.as_ref();
+    pub(crate) fn directory(&self) -> Arc<Directory> {
+        let process = self.servers[FIRST].process.as_ref();
         process.map(|process| process.router.directory()).unwrap_or_default()
     }
 
@@ -172,6 +177,9 @@ impl World {
     }
 
     fn check_order(&self) -> Result<(), Unrest> {
+        require(!self.is_departing, WORK_FINISHES, None, || {
+            format!("the hosts {:?} cannot leave: {:?}", self.leaving, self.last_refusal)
+        })?;
         let directory = self.directory();
         let mut groups: BTreeMap<GroupId, Vec<Status>> = BTreeMap::new();
         for server in self.servers.iter() {
@@ -196,6 +204,9 @@ impl World {
         for &group in directory.ranges.keys() {
             check_range(group, groups.get(&group).map_or(&[], Vec::as_slice))?;
             self.check_place(group, &groups[&group])?;
+            require(!self.checker.is_suspended(group), RANGES_SERVE, Some(group), || {
+                "it was forced, and has not resumed".to_owned()
+            })?;
             let version = groups[&group][0].applied_state.versions().commands;
             require(version == self.common_version, WORK_FINISHES, Some(group), || {
                 format!("it has the version {version}, although all hosts support more")
@@ -214,7 +225,7 @@ impl World {
         };
         let hosts: Vec<NodeId> = members.iter().map(|member| host_of(member.id)).collect();
         let mut usable = self.servers.ids();
-        usable.retain(|host| Some(*host) != self.drained);
+        usable.retain(|host| !self.leaving.contains(host));
         let is_placed =
             hosts.iter().all(|host| usable.contains(host)) && zones(&hosts) == zones(&usable);
         require(is_placed, IS_PLACED, Some(group), || format!("it is on {hosts:?}"))
@@ -246,8 +257,8 @@ impl World {
         if self.setup.balances_leaders {
             return Ok(Ok(()));
         }
-        let read = self.servers[NodeId(1)].running().root.read(Directory::clone);
-        let read = self.begin(NodeId(1), read);
+        let read = self.servers[FIRST].running().root.read(Directory::clone);
+        let read = self.begin(FIRST, read);
         let directory = self.wait("a read of the directory", &read)?;
         let is_content = directory.as_ref().is_ok_and(|directory| {
             directory.ranges.values().all(|entry| entry.action.is_none())

@@ -15,6 +15,7 @@ use jangada_sim::faults::FAULTS;
 use jangada_sim::{Choices, Fault, FaultPlan, FaultRates, Plan};
 
 use crate::application::Application;
+use crate::departures::Departure;
 
 /// The labels of the random sequences that this module draws from.
 const SETUP_LABEL: u64 = 0x7368_6172_6400;
@@ -79,6 +80,7 @@ pub(crate) struct Setup {
     pub(crate) root_voters: u64,
     /// Whether the last host joins during the run, unless it votes.
     pub(crate) grows: bool,
+    pub(crate) departure: Departure,
     pub(crate) event_threads: usize,
     pub(crate) has_fast_path: bool,
     pub(crate) balances_leaders: bool,
@@ -123,6 +125,7 @@ impl Setup {
             range_bytes_max,
             zones: choices.between(1, 3),
             grows: choices.below(2) == 0,
+            departure: *choices.pick(&[Departure::Drain, Departure::Removal, Departure::Loss]),
         }
     }
 
@@ -132,6 +135,7 @@ impl Setup {
         Setup {
             root_voters: 5,
             grows: false,
+            departure: Departure::Drain,
             event_threads: 1,
             has_fast_path: true,
             balances_leaders: false,

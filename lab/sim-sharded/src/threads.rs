@@ -82,6 +82,10 @@ impl World {
         }
         let (readiness, next_us) = (part.poll(&waker), part.next_step_us());
         if readiness == Readiness::Stopping || part.stop_reason().is_some() {
+            if self.is_to_be_removed(host) {
+                self.journal.note(host, format_args!("stops: {:?}", part.stop_reason()));
+                return self.schedule_on(host, (0, 0), ProcessEvent::Retire);
+            }
             let seen = format!("host {host} stops: {:?}", part.stop_reason());
             self.checker.fail(Some(GroupId::ROOT), "no host stops by itself", seen);
         }

@@ -24,7 +24,7 @@ impl World {
         }
         self.faults.count(Fault::MemberRestarted);
         let is_new = |host: &NodeId| self.servers[*host].command_version > common;
-        let (new, old): (Vec<_>, Vec<_>) = self.servers.ids().into_iter().partition(is_new);
+        let (new, old): (Vec<_>, Vec<_>) = self.staying().partition(is_new);
         if !new.is_empty() && self.chaos.below(BACK_ONE_IN) == 0 {
             let host = *self.chaos.pick(&new);
             self.journal.count("downgrades");
@@ -39,11 +39,20 @@ impl World {
         self.journal.note(host, format_args!("gets the program of version {version}"));
         self.end(host, Death::Killed);
         self.servers[host].command_version = version;
-        let is_common = self.servers.iter().all(|server| server.command_version >= version);
-        if is_common && version > self.common_version {
+        self.follow_common_version();
+    }
+
+    pub(crate) fn follow_common_version(&mut self) {
+        let version = self.staying().map(|host| self.servers[host].command_version).min();
+        if let Some(version) = version.filter(|version| *version > self.common_version) {
             self.common_version = version;
             self.journal.count("upgrades completed");
         }
+    }
+
+    /// A host that is to be removed gets no new program, and holds no version back once it is gone.
+    fn staying(&self) -> impl Iterator<Item = NodeId> {
+        self.servers.ids().into_iter().filter(|host| !self.is_to_be_removed(*host))
     }
 
     pub(crate) fn check_version(&mut self, group: GroupId, version: u16) {

@@ -14,8 +14,8 @@ use std::sync::mpsc::{self, Receiver, Sender};
 
 use jangada::driver::{Job, SnapshotWork};
 use jangada::{GroupId, NodeId};
-use jangada_shards::Client;
 use jangada_shards::driver::Response;
+use jangada_shards::{Client, Error};
 use jangada_sim::fault_injector::FaultInjector;
 use jangada_sim::runtime::Transports;
 use jangada_sim::runtime::network::{Network, Timing};
@@ -23,15 +23,16 @@ use jangada_sim::world::queue::Queue;
 use jangada_sim::{Bounds, Choices, FaultCounts};
 use tokio::sync::oneshot;
 
+use crate::backups::{BACKUP_US, Backup};
 use crate::calls::Parcel;
 use crate::chaos::Damage;
 use crate::checker::Checker;
 use crate::executor::{Executor, Slot};
 use crate::joining::ADD_US;
-use crate::journal::Journal;
-use crate::machine::{Applied, Observed};
+use crate::journal::{Journal, Subject};
+use crate::machine::{Observation, Observed};
 use crate::model::{Existence, Model, SHARDS};
-use crate::process::Server;
+use crate::process::{Death, Server};
 use crate::setup::Setup;
 
 /// The labels of the world's random sequences (rule 3).
@@ -64,8 +65,14 @@ pub(crate) enum Event {
     Freed(NodeId),
     /// A client begins a request.
     Request,
-    /// A client creates or deletes a shard.
-    ChangeShard(usize, Existence),
+    /// A client creates or deletes a shard, unless another change has begun since this count.
+    ChangeShard {
+        shard: usize,
+        goal: Existence,
+        changes: u64,
+    },
+    /// A client backs a shard up.
+    BackUp,
     /// The pause of a client or a router ends.
     Timer(oneshot::Sender<()>),
     /// A response arrives, or its connection breaks.
@@ -74,6 +81,10 @@ pub(crate) enum Event {
     Operate,
     /// The operator adds the host that is no founder.
     AddHost,
+    /// Two of these hosts may be lost for good.
+    Lose(Vec<NodeId>),
+    /// The operator makes its calls for the hosts that leave.
+    Depart,
     /// The operator splits a group that it has just begun to move.
     Split {
         host: NodeId,
@@ -106,14 +117,16 @@ pub(crate) enum ProcessEvent {
     /// The agent is polled.
     Tick,
     Crash,
+    /// The process ends, because its host was removed.
+    Retire,
 }
 
-/// All hosts, indexed by their IDs, which count from 1.
+/// All hosts, indexed by their IDs, which count from 1. Those that are gone are not iterated.
 pub(crate) struct Servers(Vec<Server>);
 
 impl Servers {
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Server> {
-        self.0.iter()
+        self.0.iter().filter(|server| !server.is_gone)
     }
 
     pub(crate) fn ids(&self) -> Vec<NodeId> {
@@ -155,8 +168,17 @@ pub(crate) struct World {
     pub(crate) model: Model,
     /// The requests that have received a result.
     pub(crate) answered: u64,
-    /// The host that the operator has set out to drain.
-    pub(crate) drained: Option<NodeId>,
+    /// For each shard, how many calls have begun to create or to delete it.
+    pub(crate) changes: [u64; SHARDS.len()],
+    /// The newest backup of any shard.
+    pub(crate) backup: Option<Rc<Backup>>,
+    /// For each shard that is being restored: its backup.
+    pub(crate) restores: [Option<Rc<Backup>>; SHARDS.len()],
+    /// The hosts that the operator has set out to drain or to remove, or that are lost.
+    pub(crate) leaving: Vec<NodeId>,
+    /// Whether the operator has calls left to make for those hosts, and why the last has failed.
+    pub(crate) is_departing: bool,
+    pub(crate) last_refusal: Option<Error>,
     pub(crate) checker: Checker,
     pub(crate) journal: Journal,
     pub(crate) bounds: Bounds,
@@ -168,16 +190,16 @@ pub(crate) struct World {
     pub(crate) is_calm: bool,
     /// Whether the agents run. A script acts alone until the calm phase.
     pub(crate) has_agents: bool,
-    /// Takes what the state machines apply to `applied`.
-    pub(crate) observer: Sender<Applied>,
-    applied: Receiver<Applied>,
+    /// Takes what the state machines apply to `observations`.
+    pub(crate) observer: Sender<Observation>,
+    observations: Receiver<Observation>,
 }
 
 impl World {
     /// The hosts start shortly after time 0.
     pub(crate) fn new(setup: Setup) -> World {
         let hosts: Vec<NodeId> = (1..=setup.hosts).map(NodeId).collect();
-        let (observer, applied) = mpsc::channel();
+        let (observer, observations) = mpsc::channel();
         let choices = &setup.choices;
         let timing = if setup.has_jitter { Timing::BRISK } else { Timing::BRISK.without_jitter() };
         let network = Network::new(timing);
@@ -197,7 +219,12 @@ impl World {
             clock_us: Arc::default(),
             model: Model::new(setup.application.clone()),
             answered: 0,
-            drained: None,
+            changes: Default::default(),
+            backup: None,
+            restores: Default::default(),
+            leaving: Vec::new(),
+            is_departing: false,
+            last_refusal: None,
             checker: Checker::default(),
             journal: Journal::new(setup.keeps_lines),
             bounds: Bounds::default(),
@@ -206,13 +233,14 @@ impl World {
             is_calm: false,
             has_agents: false,
             observer,
-            applied,
+            observations,
             setup,
         };
         for host in hosts {
             world.schedule(FIRST_START_US, Event::Start(host));
         }
         world.queue.push(0, Event::Period);
+        world.clients = (0..world.setup.clients).map(|_| world.new_client()).collect();
         world
     }
 
@@ -223,11 +251,11 @@ impl World {
     /// Starts the agents, the clients and the operator.
     pub(crate) fn start_load(&mut self) {
         self.has_agents = true;
-        self.clients = (0..self.setup.clients).map(|_| self.new_client()).collect();
         (0..SHARDS.len()).for_each(|shard| self.change_shard(shard, Existence::Present));
         self.queue.push(0, Event::Request);
         self.queue.push(0, Event::Operate);
         self.schedule(ADD_US, Event::AddHost);
+        self.schedule(BACKUP_US, Event::BackUp);
     }
 
     pub(crate) fn run_for(&mut self, duration_us: u64) -> Result<(), Stopped> {
@@ -287,15 +315,35 @@ impl World {
             Some(event) => self.carry_out(event),
             None => self.run_transports(),
         }
-        while let Ok(applied) = self.applied.try_recv() {
-            if let Some(origin) = self.checker.origin_of_new(&applied)
-                && let Err(violation) = self.model.apply(&applied, origin)
-            {
-                self.checker.fail(Some(applied.group), violation.invariant, violation.seen);
-            }
+        while let Ok(observation) = self.observations.try_recv() {
+            self.observe(observation);
         }
         self.run_wakeups();
         if self.checker.finding.is_some() { Err(Stopped) } else { Ok(is_due) }
+    }
+
+    /// Passes what a state machine has done to the model. A suspended range applies the rest of its
+    /// log to a state that has gone back, so the model follows it only when it resumes.
+    fn observe(&mut self, observation: Observation) {
+        match observation {
+            Observation::Applied(applied) => {
+                let (group, origin) = (applied.group, self.checker.origin(applied.group));
+                self.checker.list(group);
+                if self.model.record(&applied, origin)
+                    && !self.checker.is_suspended(group)
+                    && let Err(violation) = self.model.apply(&applied, origin)
+                {
+                    self.checker.fail(Some(group), violation.invariant, violation.seen);
+                }
+            }
+            Observation::Kept { group, index, span, history } => {
+                if self.checker.kept(group, index, &span) {
+                    let subject = Subject { host: None, group: Some(group) };
+                    self.journal.note(subject, format_args!("resumes with {span:?}"));
+                    self.model.resume(self.checker.origin(group), span, history);
+                }
+            }
+        }
     }
 
     fn carry_out(&mut self, event: Event) {
@@ -306,12 +354,20 @@ impl World {
             Event::Heal => self.heal(),
             Event::Freed(host) => self.servers[host].free_disks(),
             Event::Request => self.begin_random_request(),
-            Event::ChangeShard(shard, goal) => self.change_shard(shard, goal),
+            Event::ChangeShard { shard, goal, changes } => {
+                let is_begun = self.model.existence(shard) == Existence::Unknown;
+                if changes == self.changes[shard] && (is_begun || !self.is_calm) {
+                    self.change_shard(shard, goal);
+                }
+            }
+            Event::BackUp => self.back_up(),
             Event::Timer(alarm) => drop(alarm.send(())),
             Event::Responded(responder, Some(response)) => drop(responder.send(*response)),
             Event::Responded(responder, None) => drop(responder),
             Event::Operate => self.operate(),
             Event::AddHost => self.add_host(),
+            Event::Lose(hosts) => self.lose_two_of(hosts),
+            Event::Depart => self.depart(),
             Event::Split { host, group } => self.split_anywhere(host, group),
         }
     }
@@ -336,6 +392,7 @@ impl World {
             ProcessEvent::Called(parcel) => self.serve(*parcel),
             ProcessEvent::Tick => self.tick(host),
             ProcessEvent::Crash => self.crash(host),
+            ProcessEvent::Retire => self.retire(host, Death::Killed),
         }
         if self.servers[host].has_dead_disk() {
             self.journal.note(host, format_args!("crashes within a disk operation"));

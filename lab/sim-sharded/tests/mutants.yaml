@@ -145,3 +145,46 @@ mutants:
   - file: crates/shards/src/directory.rs
     before: range.split_key.take_if(|key| !range.header.span.has(key));
     after: ""
+
+- name: forced_range_serves_at_once
+  bug: A range that is forced back to before a split serves keys that its other half serves too
+  finders: [sharded histories]
+  prints: unsplit state
+  edits:
+  - file: crates/shards/src/range.rs
+    before: own.is_suspended = true,
+    after: own.is_suspended = false,
+
+- name: forced_range_resumes_with_all_its_keys
+  bug: A forced range resumes with the keys of a later range that has outlasted the loss
+  finders: [sharded histories]
+  edits:
+  - file: crates/shards/src/recovery.rs
+    before: "**start > span.start"
+    after: "**start > span.start && false"
+
+- name: any_replica_is_forced
+  bug: A range continues from a replica that has less than another one which remains
+  finders: [sharded histories]
+  prints: loses only what the lost hosts had
+  edits:
+  - file: crates/shards/src/recovery.rs
+    before: "|(log, host)| (log.last, *host)"
+    after: "|(_, host)| *host"
+
+- name: lost_range_stays_listed
+  bug: The directory keeps a lost range whose keys a forced range has again
+  finders: [sharded histories]
+  edits:
+  - file: crates/shards/src/recovery.rs
+    before: listed != group
+    after: listed != group && false
+
+- name: backup_of_a_range_needs_no_quorum
+  bug: A replica that lags or is cut off writes a backup without the newest commands
+  finders: [sharded histories]
+  prints: a backup holds every command
+  edits:
+  - file: crates/jangada/src/handle/backup.rs
+    before: BackupPermit::take(self)?.view(Some(self.read_barrier()))
+    after: BackupPermit::take(self)?.view(None)

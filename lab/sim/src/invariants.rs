@@ -392,6 +392,17 @@ impl Invariants {
         }
     }
 
+    /// Records that a member has opened this log after it was forced to be the only voter. The
+    /// other members must not be checked any more. Returns the last committed entry that it holds.
+    pub fn forced(&mut self, member: NodeId, hard_state: HardState, log: &LogIdRange) -> Index {
+        let known = self.members.entry(member).or_default();
+        // The forced entries were written outside any batch, so the log is taken as it is.
+        let was_corrupted = std::mem::replace(&mut known.corrupted, true);
+        self.check_recovery(member, hard_state, log).expect("a corrupted disk may hold any log");
+        self.members.entry(member).or_default().corrupted = was_corrupted;
+        self.keep_only(member)
+    }
+
     /// Makes the survivor the only voter. Returns the last committed entry that it holds.
     pub(crate) fn keep_only(&mut self, survivor: NodeId) -> Index {
         let known = self.members.remove(&survivor).unwrap_or_default();

@@ -100,12 +100,12 @@ impl GoalContext<'_> {
         true
     }
 
-    /// Closes the member and opens it again as its group's only voter. Returns `false`, and changes
-    /// nothing, unless the member is running or has failed.
-    pub(crate) fn force(&mut self) -> bool {
+    /// Closes the member and opens it again as its group's only voter, which then applies
+    /// `command`. Returns `false`, and changes nothing, unless the member is running or has failed.
+    pub(crate) fn force(&mut self, command: Option<Vec<u8>>) -> bool {
         let may_force = matches!(self.state(), Some(MemberState::Running | MemberState::Failed(_)));
         if let Some(key) = self.key().filter(|_| may_force) {
-            self.members.close_member(key, AfterClosing::Force);
+            self.members.close_member(key, AfterClosing::Force(command));
         }
         may_force
     }

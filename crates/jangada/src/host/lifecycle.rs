@@ -174,11 +174,11 @@ impl Members {
         let Slot { place, stage: Stage::Opening(opening), .. } = &mut self.table[key] else {
             unreachable!("only an opening member opens its state machine")
         };
-        if let Origin::Forced { time_ms } = &mut opening.origin {
+        if let Origin::Forced { time_ms, .. } = &mut opening.origin {
             *time_ms = machine.time_ms();
         }
         let place = *place;
-        let origin = opening.origin;
+        let origin = opening.origin.clone();
         let mut last_applied = machine.last_applied();
         if origin == Origin::Founder {
             last_applied.configuration = Configuration::of_voters([place.member]);
@@ -295,7 +295,7 @@ impl Members {
         let place = slot.place;
         let is_deleted = match after {
             AfterClosing::Remove { is_deleted } => Some(is_deleted),
-            AfterClosing::Fail(_) | AfterClosing::Force => None,
+            AfterClosing::Fail(_) | AfterClosing::Force(_) => None,
         };
         let becomes_deletion = is_deleted == Some(true) && matches!(slot.stage, Stage::Closing(_));
         if slot.leaving().is_some() && !becomes_deletion {
@@ -346,8 +346,9 @@ impl Members {
         };
         self.table[key].stage = match *after {
             AfterClosing::Fail(ref description) => Stage::Failed(description.clone()),
-            AfterClosing::Force => {
-                self.begin_opening(place, Origin::Forced { time_ms: 0 }, Contents::Stored)
+            AfterClosing::Force(ref command) => {
+                let origin = Origin::Forced { time_ms: 0, command: command.clone() };
+                self.begin_opening(place, origin, Contents::Stored)
             }
             AfterClosing::Remove { is_deleted } => {
                 self.out.request(place, LogRequest::Remove { place, is_deleted });

@@ -106,8 +106,8 @@ pub(super) enum AfterClosing {
     Fail(Arc<str>),
     /// Write the member's tombstone, and then remove its files.
     Remove { is_deleted: bool },
-    /// Open the member again as its group's only voter.
-    Force,
+    /// Open the member again as its group's only voter, which then applies this command.
+    Force(Option<Vec<u8>>),
 }
 
 impl Slot {
@@ -138,7 +138,7 @@ impl Slot {
     /// The member's stage as applications see it. A closing member already shows its next stage.
     pub(super) fn state(&self) -> MemberState {
         match &self.stage {
-            Stage::Opening(_) | Stage::Closing(AfterClosing::Force) => MemberState::Opening,
+            Stage::Opening(_) | Stage::Closing(AfterClosing::Force(_)) => MemberState::Opening,
             Stage::Running(_) => MemberState::Running,
             Stage::Failed(description) | Stage::Closing(AfterClosing::Fail(description)) => {
                 MemberState::Failed(description.clone())

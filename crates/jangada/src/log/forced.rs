@@ -1,6 +1,6 @@
 //! Entries that a member appends without an election, before it runs, to continue alone.
 //!
-//! `host/forced.rs` does that for the root group, and explains what is lost. This module has the
+//! `identity/forced.rs` does that for the root group, and explains what is lost. This module has the
 //! part that all groups share, and forces a hosted group while its host runs.
 
 use jangada_entry::{
@@ -17,7 +17,8 @@ const OTHER_WAYS: &str = "continue from another remaining member, or restore a b
 
 /// Makes a hosted member the only voter of its group. `applied` is the last entry that its state
 /// machine holds durably, and `time_ms` the cluster time there. After a full disk or a crash, this
-/// may be repeated.
+/// may be repeated. `command` comes before the new configuration, so a member that has applied the
+/// configuration has applied the command too.
 ///
 /// A recovering member is accepted, unlike in the root group, because one fault marks all members
 /// of a host. By forcing, the operator accepts what it may have forgotten.
@@ -28,6 +29,7 @@ pub(super) fn force_hosted<D: Disk>(
     recovered: &mut Recovered,
     applied: Index,
     time_ms: u64,
+    command: Option<Vec<u8>>,
 ) -> Result<Result<(), String>, WalError> {
     let metadata = match check(recovered, applied) {
         Ok(metadata) => metadata,
@@ -36,7 +38,8 @@ pub(super) fn force_hosted<D: Disk>(
     let (group, own) = (recovered.identity.group, NodeId(recovered.identity.member));
     let alone = Configuration { forced: true, ..Configuration::of_voters([own]) };
     if recovered.configuration != alone {
-        let decisions = vec![Decision::Configuration(alone)];
+        let command = command.map(Decision::Command);
+        let decisions = command.into_iter().chain([Decision::Configuration(alone)]).collect();
         append_without_election(BatchPriority::Essential, wal, recovered, time_ms, decisions)?;
     }
     // The marks go after the forced entry, or a crash in between would let the member vote among

@@ -42,7 +42,7 @@ pub enum LogRequest {
 }
 
 /// Where the log of a hosted member comes from.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Origin {
     /// The shared log holds it. Opening completes a reset to a snapshot that a crash has
     /// interrupted, and purges corrupted entries that the state machine does not need.
@@ -63,6 +63,8 @@ pub enum Origin {
         /// The cluster time of the last applied entry, in milliseconds since the Unix epoch. The
         /// entry that forces the group must not have an earlier one.
         time_ms: u64,
+        /// The payload of a command of version 1, which is appended together with that entry.
+        command: Option<Vec<u8>>,
     },
 }
 

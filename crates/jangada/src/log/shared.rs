@@ -253,7 +253,7 @@ impl<D: Disk> SharedLog<D> {
                     }
                 }
                 LogRequest::Open { place, last_applied, origin } => {
-                    match self.creation(*place, last_applied, *origin) {
+                    match self.creation(*place, last_applied, origin) {
                         Some(change) if merged.admit(place.group, None) => {
                             merged.changes.push(change)
                         }
@@ -282,9 +282,9 @@ impl<D: Disk> SharedLog<D> {
         &self,
         Place { group: GroupId(group), member }: Place,
         last_applied: &LastApplied,
-        origin: Origin,
+        origin: &Origin,
     ) -> Option<Change<'static>> {
-        let (term, is_recovering) = match origin {
+        let (term, is_recovering) = match *origin {
             Origin::Empty { term, is_recovering } => (term, is_recovering),
             Origin::Founder => (Term(0), false),
             Origin::Existing | Origin::Forced { .. } => return None,
@@ -296,7 +296,7 @@ impl<D: Disk> SharedLog<D> {
                 .tombstone(group)
                 .is_none_or(|tombstone| tombstone.member < member && !tombstone.is_deleted);
         // A member that the log has forgotten may still have its state machine.
-        let start = match origin == Origin::Founder || last_applied.applied.index > Index(0) {
+        let start = match *origin == Origin::Founder || last_applied.applied.index > Index(0) {
             true => Box::new(last_applied.clone()),
             false => Box::default(),
         };
@@ -329,7 +329,7 @@ impl<D: Disk> SharedLog<D> {
             LogRequest::Write(_) | LogRequest::Remove { .. } => unreachable!("it is in a batch"),
             LogRequest::MarkLoss => return self.wal.mark_loss(),
             LogRequest::Open { place, last_applied, origin } => {
-                let opened = self.open(*place, last_applied, *origin)?;
+                let opened = self.open(*place, last_applied, origin)?;
                 responses.push(LogResponse::Opened(*place, opened));
                 return Ok(());
             }
@@ -372,7 +372,7 @@ impl<D: Disk> SharedLog<D> {
         &mut self,
         place: Place,
         last_applied: &LastApplied,
-        origin: Origin,
+        origin: &Origin,
     ) -> Result<Result<Box<OpenedLog>, String>, WalError> {
         if !self.holds(place) || place.group.0 == self.wal.identity().group {
             return Ok(Err(
@@ -385,9 +385,10 @@ impl<D: Disk> SharedLog<D> {
             Ok(recovered) => recovered,
             Err(error) => return Ok(Err(error.to_string())),
         };
-        if let Origin::Forced { time_ms } = origin
+        let applied = last_applied.applied.index;
+        if let Origin::Forced { time_ms, command } = origin
             && let Err(reason) =
-                force_hosted(&mut self.wal, &mut recovered, last_applied.applied.index, time_ms)?
+                force_hosted(&mut self.wal, &mut recovered, applied, *time_ms, command.clone())?
         {
             return Ok(Err(reason));
         }

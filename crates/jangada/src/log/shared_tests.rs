@@ -120,8 +120,9 @@ fn a_loss_marks_each_hosted_member_until_it_has_recovered_or_is_forced() {
     let recovered = open(&mut second, a, Origin::Existing).unwrap();
     assert_eq!((recovered.recovering, recovered.recovered_at), (false, Index(1)));
     assert!(open(&mut second, b, Origin::Existing).unwrap().recovering);
-    let force = Origin::Forced { time_ms: 2000 };
-    let forced = open(&mut second, b, force).unwrap();
+    let force = Origin::Forced { time_ms: 2000, command: Some(b"first".to_vec()) };
+    let forced = open(&mut second, b, force.clone()).unwrap();
+    assert_eq!(forced.range.last, Index(3), "the command and the configuration follow entry 1");
     assert!(forced.configuration.forced && !forced.recovering);
     assert_eq!(forced.configuration.voters, [b.member]);
     assert_eq!(last_time_ms(second.wal(), &forced).unwrap(), 2000);

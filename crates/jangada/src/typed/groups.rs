@@ -12,7 +12,7 @@ use super::replica::Replica;
 use super::sessions::PLAIN;
 use crate::handle::admin::ResponseFuture;
 use crate::host::operations::{self as raw, GroupError, GroupStatus, GroupsWatch, HostStatus};
-use crate::member::GroupId;
+use crate::member::{GroupId, ProposeError};
 
 /// Creates, moves, splits and deletes the hosted groups of a node, and finds their handles. It is
 /// cheap to clone, and works from any thread.
@@ -226,6 +226,29 @@ impl<S: Replicated> Groups<S> {
     /// [`GroupError::HasQuorum`] if the group has a leader, or a majority of its hosts is up.
     pub fn force_single_member(&self, id: GroupId) -> ResponseFuture<Result<(), GroupError>> {
         self.raw.force_single_member(id)
+    }
+
+    /// As [`Groups::force_single_member`], but the group applies `first` before any new command and
+    /// any linearizable read, even if the host crashes meanwhile. The reply is dropped.
+    ///
+    /// A forced group may be back at a state from before a split, and claim keys that another group
+    /// serves. With `first`, you can keep it from serving until you have checked that.
+    ///
+    /// # Errors
+    /// Also [`GroupError::Command`], unless `first` has version 1 and at most 16 KiB.
+    pub fn force_single_member_with(
+        &self,
+        id: GroupId,
+        first: S::Command,
+    ) -> ResponseFuture<Result<(), GroupError>> {
+        let payload = match S::command_version(&first) {
+            1 => plain_command::<S>(&first),
+            _ => Err(GroupError::Command(ProposeError::UnsupportedVersion)),
+        };
+        match payload {
+            Ok(payload) => self.raw.force_single_member_with(id, &payload),
+            Err(error) => ResponseFuture::ready(Err(error)),
+        }
     }
 
     /// Removes this host's [failed](crate::GroupState::Failed) member of a group **with its data**,

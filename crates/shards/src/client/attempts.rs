@@ -151,7 +151,7 @@ impl<'a> Attempts<'a> {
             | Call::Upload(..)
             | Call::Download(..)
             | Call::RemoveHost(_)
-            | Call::Force(_) => left,
+            | Call::ForceRanges(_) => left,
             Call::Propose(.., Command(_, value)) | Call::Query(_, value) => {
                 self.patience.saturating_mul(1 + (value.0.len() >> 20) as u32)
             }

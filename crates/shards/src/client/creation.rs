@@ -31,10 +31,12 @@ const NOT_RESERVED: &str =
     "a shard with this name is still being deleted, or too many are being created";
 
 /// Describes the backup of one range.
-#[derive(Serialize, Deserialize)]
-struct Part {
-    span: Span,
-    bytes: u64,
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Part {
+    /// The keys that are restored from it.
+    pub span: Span,
+    /// Its size.
+    pub bytes: u64,
 }
 
 pub(super) trait Input: Read + Seek + Send {}
@@ -60,7 +62,7 @@ impl Routes {
         check_name(name)?;
         let parts = match &mut source {
             Source::Empty(_) => vec![(0, Part { span: Span::default(), bytes: 0 })],
-            Source::Backup(input) => read_parts(*input).map_err(unreadable)?,
+            Source::Backup(input) => read_parts(input).map_err(unreadable)?,
         };
         let id = loop {
             let reserved = attempts.repeat(None, Call::Reserve(name.to_owned())).await;
@@ -215,7 +217,10 @@ async fn download(
 }
 
 /// Returns the parts of a backup, each with the position of its bytes.
-fn read_parts(input: &mut dyn Input) -> io::Result<Vec<(u64, Part)>> {
+///
+/// # Errors
+/// If the input is no backup of a shard, or is truncated.
+pub fn read_parts(input: &mut (impl Read + Seek)) -> io::Result<Vec<(u64, Part)>> {
     let mut magic = [0; MAGIC.len()];
     input.read_exact(&mut magic)?;
     if magic != *MAGIC {

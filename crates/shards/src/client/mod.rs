@@ -9,7 +9,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::{GroupId, NodeId};
+use jangada::NodeId;
 use serde::de::DeserializeOwned;
 
 use crate::error::Error;
@@ -18,12 +18,14 @@ use crate::key::Key;
 use crate::machine::{Layout, Shard};
 use crate::net::{Network, Tls};
 use crate::protocol::{
-    Blob, Call, Command, Contact, REQUEST_BYTES_MAX, Route, Served, check_name, checked_key,
-    key_of, unexpected,
+    Blob, Call, Command, REQUEST_BYTES_MAX, Route, Served, check_name, checked_key, key_of,
+    unexpected,
 };
+use crate::recovery::LostKeys;
 use crate::runtime::Runtime;
 use attempts::{Attempts, Link};
 use creation::Source;
+pub use creation::{Part, read_parts};
 use ranges::Routes;
 
 /// The default timeout, which covers several elections and the restart of a host.
@@ -197,15 +199,22 @@ impl<S: Shard> Client<S> {
         self.manage(Call::RemoveHost(host)).await
     }
 
-    /// Continues a range that has lost its majority for good, from its replica on `host`.
-    /// **Acknowledged commands that this replica lacks are lost**, and the lost hosts must never
-    /// run again with their data. The range then gets new replicas by itself.
+    /// Continues all ranges that have lost their majority with the hosts `lost`, each from its most
+    /// complete replica. **Acknowledged commands that only the lost hosts had are gone**, and those
+    /// hosts must never run again with their data. The ranges then get new replicas by themselves.
+    /// Afterwards, [remove](Client::remove_host) the lost hosts.
+    ///
+    /// Returns the keys of which no range remains. The call needs all other hosts, but no quorum of
+    /// the directory.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the range has a leader, or a majority of its hosts runs.
-    pub async fn force_range(&self, range: GroupId, host: NodeId) -> Result<(), Error> {
-        let host = Contact { id: host, address: String::new() };
-        self.attempts().repeat(Some(&host), Call::Force(range)).await.map(drop)
+    /// If a lost host runs, or another does not. **Repeat the call until it succeeds**, because a
+    /// range that it has forced serves nothing before that.
+    pub async fn force_ranges(&self, lost: &[NodeId]) -> Result<Vec<LostKeys>, Error> {
+        match self.attempts().repeat(None, Call::ForceRanges(lost.to_vec())).await? {
+            Served::Value(lost) => lost.decode().map_err(Error::with_doubt),
+            _ => Err(unexpected()),
+        }
     }
 
     async fn manage(&self, call: Call) -> Result<(), Error> {

@@ -201,6 +201,12 @@ impl Routes {
         match self.locate(attempts, None, name, &route.span.start).await {
             // The range may have left the cache while a command stayed with it.
             Ok(new) if new.group == route.group => range.update(|own| own.hosts = new.hosts),
+            // The range is too new to be listed, or it is lost and a forced range has its keys.
+            Ok(new) if new.shard == route.shard && new.span.has(&route.span.start) => {
+                if let Some(ranges) = lock(&self.shards).get_mut(name) {
+                    ranges.retain(|_, other| other.route().group != route.group);
+                }
+            }
             Err(error) if !error.is_transient() => return Err(error),
             _ => {}
         }
@@ -216,7 +222,11 @@ impl Routes {
     ) -> Result<(), Error> {
         range.update(|route| route.span = route.span.intersect(&header.span));
         if !header.is_sealed {
-            return attempts.retry(Error::unavailable("the key's range has just been split")).await;
+            let reason = match header.is_suspended {
+                true => "the key's range was forced, and serves once `force_ranges` has succeeded",
+                false => "the key's range has just been split",
+            };
+            return attempts.retry(Error::unavailable(reason)).await;
         }
         self.forget(&header.name);
         attempts.retry(Error::unavailable("the shard is being deleted")).await
@@ -237,19 +247,26 @@ impl Routes {
         for turn in 0.. {
             let nearest = self.nearest(name, key);
             let route = nearest.as_ref().map(|range| range.route());
-            if let Some(range) = nearest.filter(|range| range.route().span.has(key)) {
+            if let Some(range) = nearest.clone().filter(|range| range.route().span.has(key)) {
                 return Ok(range);
             }
             if let Some(error) = error {
-                // A range that was forced may have more keys again than the client remembers.
-                attempts.retry(error).await.inspect_err(|_| self.forget(name))?;
+                attempts.retry(error).await?;
             }
             check_name(name)?;
             // The hosts of a split know its new half first. After them, any host is asked.
             let hosts = route.as_ref().map_or(&[][..], |route| &route.hosts);
-            let located = self.locate(attempts, hosts.get(turn % (hosts.len() + 1)), name, key);
+            let host = hosts.get(turn % (hosts.len() + 1));
+            let located = Box::pin(self.locate(attempts, host, name, key)).await;
+            // If they all name the old range, it is asked itself. It may have been forced, and so
+            // have more keys again than the client remembers.
+            if let (None, Some(range), Ok(new)) = (host, nearest, &located)
+                && new.group == range.route().group
+            {
+                range.update(|own| own.span = new.span.clone());
+            }
             let unknown = || Error::unavailable("no host knows the key's range since its split");
-            error = Some(Box::pin(located).await.err().unwrap_or_else(unknown));
+            error = Some(located.err().unwrap_or_else(unknown));
         }
         unreachable!("the attempts have a deadline")
     }

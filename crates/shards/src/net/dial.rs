@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, SinkExt, StreamExt};
+use jangada::driver::Clock;
 use jangada::replica::{decode_value, encode_value};
 use jangada_listen::{ResponseMemory, Share};
 use jangada_tls::{Dialer, DialerSettings, KeyPair, Passwords, Protocol, TlsError, Trust};
@@ -113,7 +114,7 @@ impl Network {
     }
 }
 
-impl Runtime for Network {
+impl Clock for Network {
     fn now(&self) -> Duration {
         self.began.elapsed()
     }
@@ -121,7 +122,9 @@ impl Runtime for Network {
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
         sleep(time).boxed()
     }
+}
 
+impl Runtime for Network {
     fn is_connected(&self, address: &str) -> bool {
         self.connection(address).state.dialled.get().is_some_and(Result::is_ok)
     }

@@ -6,25 +6,30 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use jangada::driver::HOST_ID_MAX;
 use jangada::net::is_secured;
-use jangada::{GroupError, GroupId, Handle, Index, MemberError, MemberRole, NodeId, ReadLevel};
+use jangada::raw::MemberGoal;
+use jangada::{MemberError, MemberRole, NodeId};
 
-use super::Router;
+use super::{OWN_STATE, Router};
 use crate::balancer::crowding;
 use crate::directory::{Change, Directory, Outcome};
 use crate::error::Error;
 use crate::health::{Health, Survey};
 use crate::machine::Shard;
-use crate::protocol::{Call, Request, Served};
+use crate::protocol::{Call, Served};
 use crate::runtime::within;
 
 /// How long the health waits for the other hosts.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long one attempt at adding or removing a host may take. A removal first waits for the hosts'
+/// reports, and then perhaps for an election.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
 impl<S: Shard> Router<S> {
     /// Asks all hosts for their replicas. This needs no quorum of any group.
     pub(crate) async fn health(&self) -> Health {
         let has_leader = self.root.status().leader.is_some();
-        let own = self.root.read_at(ReadLevel::AtLeast(Index(0)), |own, _| own.clone());
+        let own = self.root.read_at(OWN_STATE, |own, _| own.clone());
         let copy = self.directory();
         let own = own.await.ok().filter(|own| own.round >= copy.round);
         let directory = own.as_ref().unwrap_or(&copy);
@@ -46,9 +51,7 @@ impl<S: Shard> Router<S> {
         if host == self.groups.host_id() {
             return Some(self.replicas());
         }
-        let request =
-            Request { to: Some(host), is_forwarded: false, cluster: None, call: Call::Replicas };
-        match within(&*self.runtime, SURVEY_TIMEOUT, self.forward(host, request)).await?.result {
+        match self.ask(host, Call::Replicas, SURVEY_TIMEOUT).await {
             Ok(Served::Value(survey)) => survey.decode().ok(),
             _ => None,
         }
@@ -71,7 +74,7 @@ impl<S: Shard> Router<S> {
         }
         let is_added =
             || self.root.members().iter().any(|own| own.id == host && own.address == address);
-        match self.root.add_learner(host, address.clone()).await {
+        match self.pursue(host, MemberGoal::Learner(address.clone())).await {
             Err(MemberError::IsVoter(_)) if is_added() => Ok(Served::Done),
             added => changed(added),
         }
@@ -127,7 +130,7 @@ impl<S: Shard> Router<S> {
                 return Err(Error::InDoubt(format!("host {successor} must first become a voter")));
             }
         }
-        changed(self.root.remove_member(host).await)
+        changed(self.pursue(host, MemberGoal::Removed).await)
     }
 
     /// The learner of the root group that should become a voter. The directory is to have as many
@@ -143,21 +146,12 @@ impl<S: Shard> Router<S> {
         (voters.len() < self.settings.replicas).then_some(best.id)
     }
 
-    pub(super) async fn force(&self, group: GroupId) -> Result<Served, Error> {
-        // A range that has lost its quorum within a split waits for its new half.
-        let pending =
-            |range: Handle<_>| range.raw().status().applied_state.pending_split().cloned();
-        if let Some(split) = self.groups.get(group).ok().and_then(pending) {
-            drop(self.groups.force_single_member(GroupId(split.new_group)).await);
-        }
-        match self.groups.force_single_member(group).await {
-            Ok(()) => Ok(Served::Done),
-            Err(GroupError::HasQuorum(_)) => Err(Error::Invalid(format!(
-                "range {group} has a leader or a majority of its hosts, and recovers by itself"
-            ))),
-            Err(error) if error.is_in_doubt() => Err(Error::in_doubt(error)),
-            Err(error) => Err(Error::invalid(error)),
-        }
+    /// Changes the members of the root group. A change that waits for a host to catch up ends with
+    /// its call, so that the attempts of a client do not pile up.
+    async fn pursue(&self, host: NodeId, goal: MemberGoal) -> Result<(), MemberError> {
+        let changing = self.root.raw().pursue(host, goal, &*self.runtime);
+        let changed = within(&*self.runtime, CHANGE_TIMEOUT, changing).await;
+        changed.unwrap_or(Err(MemberError::Unavailable))
     }
 
     async fn is_member(&self, host: NodeId) -> Result<bool, Error> {

@@ -4,16 +4,18 @@
 //! on any host. Commands and queries never wait for the directory.
 
 mod hosts;
+mod recovery;
 mod shards;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use jangada::{GroupId, Groups, Handle, NodeId, ProposeError, SessionError, SessionId};
+use jangada::{
+    GroupId, Groups, Handle, Index, NodeId, ProposeError, ReadLevel, SessionError, SessionId,
+};
 use jangada_listen::{ResponseMemory, Share};
 
 use crate::balancer::Settings;
@@ -27,7 +29,7 @@ use crate::protocol::{
     checked_key, key_of,
 };
 use crate::range::{Header, Range, RangeCommand, RangeReply, ShardId};
-use crate::runtime::{Runtime, within};
+use crate::runtime::{Runtime, Scratch, within};
 use crate::transfers::Transfers;
 
 /// How many of a range's latest keys are kept, to find one that divides its load.
@@ -35,6 +37,9 @@ const SAMPLES: usize = 64;
 
 /// How long a lookup waits for the directory's quorum, before it uses this host's copy.
 const DIRECTORY_PATIENCE: Duration = Duration::from_millis(500);
+
+/// Reads what this host has applied, whether or not the group has a quorum.
+pub(crate) const OWN_STATE: ReadLevel = ReadLevel::AtLeast(Index(0));
 
 /// What a [`Router`] is made of.
 pub struct RouterStart<S: Shard> {
@@ -51,7 +56,9 @@ pub struct RouterStart<S: Shard> {
     /// The host's zone.
     pub zone: String,
     /// Where backups wait on their way from and to clients.
-    pub folder: PathBuf,
+    pub scratch: Arc<dyn Scratch>,
+    /// A random number, which differs in each run of the host.
+    pub random: u64,
     /// The [copy](Router::directory) that an earlier run has saved. After a restart, the root
     /// group's member may be empty until it hears from a leader, and the host routes by this.
     pub saved: Arc<Directory>,
@@ -93,7 +100,8 @@ impl<S: Shard> Router<S> {
     /// Creates a router, which needs an [agent](crate::driver::run_agent) to keep it informed.
     #[must_use]
     pub fn new(start: RouterStart<S>) -> Arc<Router<S>> {
-        let RouterStart { root, groups, runtime, settings, address, zone, folder, saved } = start;
+        let RouterStart { root, groups, runtime, settings, address, zone, scratch, random, saved } =
+            start;
         Arc::new(Router {
             root,
             groups,
@@ -101,7 +109,7 @@ impl<S: Shard> Router<S> {
             settings,
             address,
             zone,
-            transfers: Transfers::new(folder),
+            transfers: Transfers::new(scratch, random),
             counters: Counters::default(),
             copy: Mutex::new(saved),
             unlisted: Mutex::default(),
@@ -164,6 +172,13 @@ impl<S: Shard> Router<S> {
         self.runtime.send(&address, Request { is_forwarded: true, ..request }).await
     }
 
+    /// Makes a call of this host's own on another one.
+    async fn ask(&self, host: NodeId, call: Call, timeout: Duration) -> Result<Served, Error> {
+        let request = Request { to: Some(host), is_forwarded: false, cluster: None, call };
+        let response = within(&*self.runtime, timeout, self.forward(host, request)).await;
+        response.ok_or_else(|| Error::in_doubt("it has not answered in time"))?.result
+    }
+
     async fn manage(&self, call: Call) -> Result<Served, Error> {
         if let Call::Locate(name, _)
         | Call::Find(name)
@@ -198,7 +213,9 @@ impl<S: Shard> Router<S> {
             Call::Drain(host) => self.drain(host).await,
             Call::Undrain(host) => self.undrain(host).await,
             Call::RemoveHost(host) => self.remove_host(host).await,
-            Call::Force(group) => self.force(group).await,
+            Call::ForceRanges(lost) => self.force_ranges(lost).await,
+            Call::Inventory => value(&self.inventory().await),
+            Call::Steps(steps) => self.take_steps(steps).await,
             Call::OpenSession(_) | Call::Propose(..) | Call::Query(..) => {
                 unreachable!("`serve` takes the calls for a range")
             }

@@ -1,6 +1,6 @@
 //! A host's part in creating, deleting, backing up and restoring shards.
 
-use std::io::{BufReader, Read};
+use std::io::{self, BufReader, Read};
 use std::time::Duration;
 
 use jangada::{GroupError, GroupId, HostStatus, NodeId, ProposeError};
@@ -48,7 +48,7 @@ impl<S: Shard> Router<S> {
             GroupError::Restore(_) => Error::invalid(error),
             _ => Error::unavailable(error),
         })?;
-        let header = Header { name, shard, span, is_sealed: false };
+        let header = Header { name, shard, span, ..Header::default() };
         let filled = async {
             self.fill(group, &header, first).await?;
             self.groups.set_hosts(group, &hosts).await.map_err(Error::unavailable)
@@ -99,13 +99,15 @@ impl<S: Shard> Router<S> {
         let range = self.groups.get(group).map_err(Error::unavailable)?;
         self.check_space()?;
         let file = self.transfers.create().await?;
-        let written = range.backup(file.clone()).await;
-        let bytes = written.map_err(Error::unavailable)?.bytes;
+        let view = range.raw().backup_view().await.map_err(Error::unavailable)?;
+        let output = file.clone();
+        let written = self.transfers.blocking(|| view.write_to(output).map_err(io::Error::other));
+        let bytes = written.await?.bytes;
         // A span only shrinks, so the backup has all keys that the range has afterwards.
         match range.read(|range| range.header().cloned()).await.map_err(Error::unavailable)? {
-            Some(header) if !header.is_sealed => {
-                let span = self.directory().span_within_neighbour(&header);
-                Ok(Served::Exported(self.transfers.insert(file, self.runtime.now())?, bytes, span))
+            Some(header) if header.is_open() => {
+                let transfer = self.transfers.insert(file, self.runtime.now());
+                Ok(Served::Exported(transfer, bytes, header.span))
             }
             header => refused(header.as_ref()),
         }
@@ -128,7 +130,7 @@ impl<S: Shard> Router<S> {
         let now = self.runtime.now();
         let id = match id {
             Some(id) => id,
-            None => self.transfers.insert(self.transfers.create().await?, now)?,
+            None => self.transfers.insert(self.transfers.create().await?, now),
         };
         self.transfers.write(id, offset, chunk, now).await.map(|()| Served::Uploaded(id))
     }

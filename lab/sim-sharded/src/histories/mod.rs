@@ -7,6 +7,7 @@
 //! Each function returns the timeline and the violation if its run fails. Times are simulated, so
 //! they do not depend on the machine.
 
+mod losses;
 mod promises;
 
 use jangada::driver::{generation_of, host_of, member_id};
@@ -24,6 +25,7 @@ use crate::process::Death;
 use crate::setup::Setup;
 use crate::store::{Command, KEYS, Query, Store, key};
 use crate::world::{Stopped, World};
+pub use losses::*;
 pub use promises::*;
 
 /// The hosts of a script. The first range is on the first three, and `A` leads it.

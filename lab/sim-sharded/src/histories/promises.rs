@@ -1,4 +1,6 @@
-//! Scripted runs for what the guides promise about upgrades, sessions, sick members and outages.
+//! Scripted runs for what the guides promise about upgrades, sessions, outages and backups.
+
+use std::io::Cursor;
 
 use jangada::driver::Job;
 use jangada::{GroupError, GroupId, GroupState, HostProblem, NodeId, SessionError, Trouble};
@@ -9,6 +11,7 @@ use super::{A, B, C, D, E, F, LEFT_KEY, RIGHT_KEY, SECOND_US, run, run_with};
 use crate::executor::OUTSIDE;
 use crate::machine::{Command, Observed};
 use crate::model::{Existence, SHARDS};
+use crate::process::Death;
 use crate::setup::Setup;
 use crate::store::KEYS;
 use crate::world::{Stopped, World};
@@ -138,6 +141,26 @@ pub fn deletion_waits_for_a_range_without_a_quorum() -> Result<(), String> {
         let is_deleted = world.wait("the deletion", &deleted)? == Ok(true);
         world.model.set(0, Existence::Absent);
         world.expect(is_deleted, "the deletion ends")
+    })
+}
+
+/// The leader acknowledges a write and dies. The others hold the write, but do not know that it is
+/// committed, and one of them is asked for a backup.
+pub fn backup_from_a_replica_that_lags_has_the_newest_write() -> Result<(), String> {
+    run(&|world, range| {
+        let client = world.client_of_reported_cluster()?;
+        world.write(range, RIGHT_KEY)?;
+        // Without a word from the dead leader's connections, an election takes its whole timeout.
+        world.servers[A].stays_down = true;
+        world.end(A, Death::PowerLost);
+        let applied = world.model.applied(0);
+        let written = world.complete(OUTSIDE, async move {
+            let mut file = Cursor::new(Vec::new());
+            client.backup(SHARDS[0], &mut file).await.map(|_| file.into_inner())
+        })?;
+        world.expect(written.is_ok(), "a backup outlasts the loss of a leader")?;
+        world.keep_backup(0, &applied, written.unwrap_or_default());
+        Ok(())
     })
 }
 

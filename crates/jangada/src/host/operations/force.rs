@@ -24,6 +24,8 @@ const WATCHED_TIMEOUTS: u64 = 3;
 /// The operation `force_single_member`.
 pub(super) struct Force {
     group: GroupId,
+    /// The command that the forced member applies before any new one.
+    command: Option<Vec<u8>>,
     /// When the current wait began: when the operation first saw the member run, or, after forcing,
     /// when it first saw the reopened member run.
     since_us: Option<u64>,
@@ -34,8 +36,14 @@ pub(super) struct Force {
 }
 
 impl Force {
-    pub(super) fn new(group: GroupId) -> Force {
-        Force { group, since_us: None, no_quorum: ProblemTimer::default(), is_forced: false }
+    pub(super) fn new(group: GroupId, command: Option<Vec<u8>>) -> Force {
+        Force {
+            group,
+            command,
+            since_us: None,
+            no_quorum: ProblemTimer::default(),
+            is_forced: false,
+        }
     }
 }
 
@@ -74,7 +82,9 @@ impl GroupOperation for Force {
         if has_quorum && waited_us >= watch_us {
             return Poll::Ready(Err(GroupError::HasQuorum(group)));
         }
-        if self.no_quorum.lasts(!has_quorum, now_us, watch_us) && context.force() {
+        if self.no_quorum.lasts(!has_quorum, now_us, watch_us)
+            && context.force(self.command.clone())
+        {
             tracing::warn!(%group, "a group is forced to have this host as its only voter");
             self.is_forced = true;
             self.since_us = None;

@@ -149,7 +149,16 @@ impl<M: StateMachine> Groups<M> {
     /// Forces a group that has lost its quorum, as [`crate::Groups::force_single_member`]
     /// describes. Acknowledged writes may be lost.
     pub fn force_single_member(&self, id: GroupId) -> Response<()> {
-        self.operations.submit(Ok(Force::new(id)))
+        self.operations.submit(Ok(Force::new(id, None)))
+    }
+
+    /// As [`crate::Groups::force_single_member_with`]. `first` reaches the state machine as the
+    /// payload of an ordinary entry of version 1.
+    pub fn force_single_member_with(&self, id: GroupId, first: &[u8]) -> Response<()> {
+        if first.len() > SPLIT_COMMAND_BYTES_MAX {
+            return ResponseFuture::ready(Err(GroupError::Command(ProposeError::TooLarge)));
+        }
+        self.operations.submit(Ok(Force::new(id, Some(first.to_vec()))))
     }
 
     /// Removes a failed member with its data, as [`crate::Groups::discard`] describes.

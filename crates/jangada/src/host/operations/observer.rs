@@ -23,6 +23,8 @@ pub(super) struct Observer {
     /// member, the operation fails, because the new member knows nothing of the operation's
     /// requests.
     member: Option<NodeId>,
+    /// Whether the member was its group's only voter by force, when the operation last saw it.
+    was_forced: Option<bool>,
     /// Since when the member has had no leader, or has not been running.
     leaderless_since_us: Option<u64>,
     /// The read barrier in flight for [`Observer::catch_up`].
@@ -35,6 +37,7 @@ impl Observer {
         Observer {
             group,
             member: None,
+            was_forced: None,
             leaderless_since_us: None,
             barrier: None,
             is_caught_up: false,
@@ -47,8 +50,8 @@ impl Observer {
         Observer { is_caught_up: true, ..Observer::new(group) }
     }
 
-    /// The member's status, once it runs. Fails if the member is gone, or has had no leader for a
-    /// request timeout.
+    /// The member's status, once it runs. Fails if the member is gone, has had no leader for a
+    /// request timeout, or was forced meanwhile.
     pub(super) fn status(&mut self, context: &GoalContext<'_>) -> Outcome<Status> {
         let status = match running(self.group, context) {
             Poll::Ready(status) => Some(status?),
@@ -57,6 +60,14 @@ impl Observer {
         if status.as_ref().is_some_and(|status| *self.member.get_or_insert(status.id) != status.id)
         {
             return Poll::Ready(Err(GroupError::NotHere(self.group)));
+        }
+        // The lost members may have carried out a request that the forced one has never received. A
+        // split that was repeated now would give its new group a second history.
+        if let Some(is_forced) = status.as_ref().map(|status| status.configuration.forced)
+            && self.was_forced.replace(is_forced) == Some(false)
+            && is_forced
+        {
+            return Poll::Ready(Err(GroupError::NoLeader(self.group)));
         }
         let now_us = context.now_us();
         if status.as_ref().is_some_and(|status| status.soft_state.leader.is_some()) {

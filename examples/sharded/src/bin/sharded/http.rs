@@ -42,7 +42,7 @@ enum Call {
     Swap { key: String, expected: Nullable, value: Nullable },
     Scan { start: Option<String>, end: Option<String>, limit: Option<NonZeroUsize> },
     Health {},
-    ForceRange { range: String, host: NodeId },
+    ForceRanges { lost: Vec<NodeId> },
     AddHost { id: NodeId, peer: String },
     RemoveHost { id: NodeId },
 }
@@ -114,10 +114,7 @@ async fn call(host: &Host<Store>, call: Call) -> Result<Value, Error> {
             json!(scan(&client, SHARD, Scan { start, end, limit }).await?)
         }
         Call::Health {} => json!(client.health().await?),
-        Call::ForceRange { range, host } => {
-            let range = range.parse().map_err(|error| Error::Invalid(format!("{error}")))?;
-            json!(client.force_range(range, host).await?)
-        }
+        Call::ForceRanges { lost } => json!({ "lost_keys": client.force_ranges(&lost).await? }),
         Call::AddHost { id, peer } => json!(client.add_host(id, &peer).await?),
         Call::RemoveHost { id } => json!(client.remove_host(id).await?),
     })

@@ -1,0 +1,153 @@
+//! Scripted runs in which hosts are lost for good, and the operator forces the ranges.
+
+use std::io::Cursor;
+
+use jangada::{GroupId, NodeId};
+use jangada_shards::Span;
+use jangada_shards::driver::RangeCommand;
+
+use super::{A, B, C, D, E, LEFT_KEY, RIGHT_KEY, SECOND_US, SPLIT_KEY, Script, run_with};
+use crate::application::{Operation, Request};
+use crate::departures::Departure;
+use crate::executor::OUTSIDE;
+use crate::model::SHARDS;
+use crate::setup::Setup;
+use crate::store::{Query, Store, key};
+use crate::world::{Stopped, World};
+
+/// The last replica of a range has missed a split, and the new half serves elsewhere. At no moment
+/// may the forced range answer for that half's keys.
+pub fn forced_range_does_not_serve_the_keys_of_a_split_that_it_missed() -> Result<(), String> {
+    run(&|world, old| {
+        let new = world.split_behind_first_host(old)?;
+        world.perform(B, |groups| groups.set_hosts(new, &[B, D, E]))?;
+        let written = world.ask(B, (0, new), world.put(RIGHT_KEY));
+        let is_written = world.wait("a write", &written)?.is_ok();
+        world.expect(is_written, "the new half serves")?;
+        world.recover_without(&[B, C]);
+        world.run_until("the range is forced", &|world| world.checker.is_suspended(old))?;
+        while world.checker.is_suspended(old) && world.is_departing {
+            let get = Operation::of::<Store>(&Request::Query(Query::Get(key(RIGHT_KEY))));
+            world.ask(A, (0, old), get);
+            world.run_for(SECOND_US / 100)?;
+        }
+        Ok(())
+    })
+}
+
+/// The last replica of a range has missed a split, and the new half is lost. The range then serves
+/// all keys again, also to a client that knew both halves.
+pub fn forced_range_takes_back_the_keys_of_a_lost_half() -> Result<(), String> {
+    run(&|world, old| {
+        let new = world.split_behind_first_host(old)?;
+        world.has_agents = true;
+        let client = world.new_client();
+        let write_both = |world: &mut World| {
+            [LEFT_KEY, RIGHT_KEY].into_iter().try_for_each(|number| {
+                let answer = world.call(client.clone(), 0, world.put(number));
+                let is_served = world.wait("a write", &answer)?.is_ok();
+                world.expect(is_served, "both keys are served")
+            })
+        };
+        write_both(world)?;
+        world.run_until("the new half is listed", &|world| {
+            let process = world.servers[D].process.as_ref();
+            process.is_some_and(|process| process.router.directory().ranges.contains_key(&new))
+        })?;
+        world.recover_without(&[B, C]);
+        world.run_until("the hosts are removed", &|world| !world.is_departing)?;
+        world.expect(world.journal.count_of("shards that lost keys") == 0, "no key is lost")?;
+        // A command would be in doubt at the lost half, and so would stay there.
+        let get = Operation::of::<Store>(&Request::Query(Query::Get(key(RIGHT_KEY))));
+        let answer = world.call(client.clone(), 0, get);
+        let is_served = world.wait("a read", &answer)?.is_ok();
+        world.expect(is_served, "a client finds its way back to the old range")?;
+        write_both(world)
+    })
+}
+
+/// The last replica of a range has a split in its log, but has not applied it. The new half comes
+/// into being only after the range is forced, and must be forced in turn.
+pub fn loss_within_a_split_forces_both_halves() -> Result<(), String> {
+    run(&|world, old| {
+        world.servers[A].held_group = Some(old);
+        let last = world.servers[A].status(old).map(|status| status.last);
+        world.begin_split(old);
+        world.run_until("the split is in the log", &|world| {
+            world.servers[A].status(old).map(|status| status.last) > last
+        })?;
+        world.recover_without(&[B, C]);
+        world.release_jobs(A);
+        world.run_until("both halves are forced", &|world| {
+            world.journal.count_of("ranges forced") == 2
+        })
+    })
+}
+
+/// Two replicas of a range remain, and one of them lacks a write.
+pub fn the_most_complete_replica_is_forced() -> Result<(), String> {
+    run(&|world, range| {
+        world.perform(A, |groups| groups.set_hosts(range, &[A, B, C, D]))?;
+        world.keep_down(D);
+        world.write(range, LEFT_KEY)?;
+        world.recover_without(&[B, C]);
+        world.run_until("the range is forced", &|world| world.checker.is_suspended(range))
+    })
+}
+
+/// A range has lost all its hosts. The operator learns that, deletes the shard and removes them.
+pub fn keys_without_a_replica_are_reported_as_lost() -> Result<(), String> {
+    run(&|world, old| {
+        let new = world.split(old)?;
+        world.perform(A, |groups| groups.set_hosts(new, &[B, C]))?;
+        world.recover_without(&[B, C]);
+        world.run_until("the loss is reported", &|world| {
+            world.journal.count_of("shards that lost keys") == 1
+        })
+    })
+}
+
+/// The directory has lost its majority too. The ranges are forced all the same, and backed up.
+pub fn ranges_are_forced_and_backed_up_without_the_directory() -> Result<(), String> {
+    run(&|world, range| {
+        world.has_agents = true;
+        world.run_for(SECOND_US / 2)?;
+        world.has_agents = false;
+        world.split(range)?;
+        world.lose(&[B, C, D]);
+        world.has_agents = true;
+        let (client, applied) = (world.new_client(), world.model.applied(0));
+        let rescue = world.complete(OUTSIDE, async move {
+            let (lost, mut file) =
+                (client.force_ranges(&[B, C, D]).await?, Cursor::new(Vec::new()));
+            client.backup(SHARDS[0], &mut file).await.map(|_| (lost, file.into_inner()))
+        })?;
+        let (lost, bytes) = rescue.map_err(|error| {
+            world.checker.fail(None, "a shard is rescued without the directory", error.to_string())
+        })?;
+        world.keep_backup(0, &applied, bytes);
+        world.expect(lost.is_empty() && world.model.applied(0) == applied, "nothing is lost")
+    })
+}
+
+fn run(script: Script<'_>) -> Result<(), String> {
+    run_with(Setup { departure: Departure::Loss, ..Setup::scripted() }, script)
+}
+
+impl World {
+    /// Splits a range while the first host is down.
+    fn split_behind_first_host(&mut self, group: GroupId) -> Result<GroupId, Stopped> {
+        self.perform(A, |groups| groups.transfer_leadership(group, B))?;
+        self.keep_down(A);
+        let [left, right] = Span::sides_of(&key(SPLIT_KEY).into()).map(RangeCommand::Narrow);
+        self.perform(B, |groups| groups.split(group, left, right))
+    }
+
+    /// Loses these hosts, starts all others, and lets the operator begin.
+    fn recover_without(&mut self, lost: &[NodeId]) {
+        self.lose(lost);
+        self.servers.ids().into_iter().for_each(|host| self.bring_up(host));
+        self.has_agents = true;
+        self.depart();
+    }
+}
