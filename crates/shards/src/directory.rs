@@ -48,7 +48,7 @@ pub struct Directory {
     /// The ranges of all those shards.
     pub ranges: BTreeMap<GroupId, Entry>,
     /// How many rounds the balancer has completed.
-    pub(crate) round: u64,
+    pub round: u64,
     /// Every host that has reported, until it is removed from the cluster.
     pub(crate) hosts: BTreeMap<NodeId, HostEntry>,
     pub(crate) creations: BTreeMap<ShardId, Creation>,
@@ -279,9 +279,14 @@ impl Directory {
         // The directory learns of a split afterwards. One that was made twice has an empty half.
         header.is_some_and(|header| {
             let is_decided =
-                header.shard.0 <= self.last_id && !self.creations.contains_key(&header.shard);
+                self.has_given_out(header.shard) && !self.creations.contains_key(&header.shard);
             header.span.is_empty() || is_decided && self.shard_of(header).is_none()
         })
+    }
+
+    /// Whether this copy is recent enough to know of the shard's creation.
+    pub(crate) fn has_given_out(&self, shard: ShardId) -> bool {
+        shard.0 <= self.last_id
     }
 
     /// Whether both copies have the same addresses, and the same ranges on the same hosts.

@@ -76,8 +76,9 @@ pub(crate) enum Call {
     RemoveHost(NodeId),
     /// Takes the next steps of a recovery from the loss of these hosts. Succeeds once none is left.
     ForceRanges(Vec<NodeId>),
-    /// Asks for what a recovery must know of the replicas on the host.
-    Inventory,
+    /// Asks for what a recovery must know of the replicas on the host, and for its copy of the
+    /// directory if that is from a later round than this.
+    Inventory(Option<u64>),
     /// Takes these steps of a recovery on the host.
     Steps(Vec<(GroupId, Step)>),
 }

@@ -39,6 +39,7 @@ pub struct Header {
     /// Whether the range has stopped serving, because its shard is being deleted.
     pub is_sealed: bool,
     /// Whether the range was forced, and waits to learn which of its keys are still its own.
+    #[serde(default)]
     pub is_suspended: bool,
 }
 

@@ -115,10 +115,13 @@ pub(crate) fn plan(directory: &Directory, replicas: &[Replica]) -> Plan {
         match replicas.iter().find(|replica| replica.is_current) {
             Some(Replica { header: None, .. }) => {}
             Some(&&Replica { host, header: Some(ref header), .. }) => {
-                if listed.is_some() || group >= GroupId::DRAWN_MIN {
+                let is_in_creation = listed.is_none()
+                    && group < GroupId::DRAWN_MIN
+                    && directory.has_given_out(header.shard);
+                if !is_in_creation {
                     shards.entry(header.shard).or_default().push(Led { group, host, header });
                 } else if header.is_suspended {
-                    // It belongs to a creation, so it has never been split.
+                    // Such a range has never been split.
                     plan.steps.insert(group, Step::Resume(host, header.span.clone()));
                 }
             }

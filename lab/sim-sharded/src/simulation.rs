@@ -38,7 +38,8 @@ const BORDERS_MAX: usize = 32;
 const RANGES: u64 = 5;
 
 /// Runs a [`Shard`] on five to seven simulated hosts, with the shipped directory, router and
-/// client. Shards are created, split, moved and deleted, while hosts crash and the network fails.
+/// client. Shards are created, split, moved, backed up, restored and deleted, while the network
+/// fails, and hosts crash, leave or are lost for good.
 ///
 /// It needs no checks of yours. Each reply and each answer must be the one that a single, unsplit
 /// state gives, each command must be applied once, and no replica may be left over. Replies are

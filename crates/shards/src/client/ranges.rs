@@ -251,7 +251,8 @@ impl Routes {
                 return Ok(range);
             }
             if let Some(error) = error {
-                attempts.retry(error).await?;
+                // The remembered ranges may have been lost, and hide a forced one with their keys.
+                attempts.retry(error).await.inspect_err(|_| self.forget(name))?;
             }
             check_name(name)?;
             // The hosts of a split know its new half first. After them, any host is asked.

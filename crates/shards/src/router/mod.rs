@@ -214,7 +214,7 @@ impl<S: Shard> Router<S> {
             Call::Undrain(host) => self.undrain(host).await,
             Call::RemoveHost(host) => self.remove_host(host).await,
             Call::ForceRanges(lost) => self.force_ranges(lost).await,
-            Call::Inventory => value(&self.inventory().await),
+            Call::Inventory(round) => value(&self.inventory(round).await),
             Call::Steps(steps) => self.take_steps(steps).await,
             Call::OpenSession(_) | Call::Propose(..) | Call::Query(..) => {
                 unreachable!("`serve` takes the calls for a range")

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use jangada::{GroupId, GroupStatus, NodeId};
+use jangada::{GroupId, GroupStatus, NodeId, ReadLevel};
 
 use super::{OWN_STATE, Router, failed, value};
 use crate::directory::{Change, Directory};
 use crate::error::Error;
+use crate::lock;
 use crate::machine::Shard;
 use crate::protocol::{Call, Served, unexpected};
 use crate::range::{Range, RangeCommand};
@@ -29,8 +30,11 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 /// forces the group. Steps that take longer go on, and the next attempt sees their results.
 const STEPS_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Limits the steps of a host in one attempt, so that they fit into a request with the longest keys.
+/// Limits the steps of a host in one attempt, so that they fit into a request.
 const STEPS_MAX: usize = 1024;
+
+/// The replicas on a host, and perhaps its copy of the directory.
+type Inventory = (Vec<Replica>, Option<Directory>);
 
 impl<S: Shard> Router<S> {
     /// Takes the next steps of a recovery from the loss of these hosts. Succeeds with the lost keys
@@ -54,8 +58,9 @@ impl<S: Shard> Router<S> {
         };
         if let Some((group, _)) = last.steps.iter().find(is_open) {
             return Err(Error::Unavailable(format!(
-                "range {group} waits for a leader, its own or that of another range; restart the \
-                 hosts on which the health shows failed replicas, and call again"
+                "range {group} waits for a leader, its own or that of another range; if the health \
+                 shows a troubled replica, restart its host, or else stop that host for good and \
+                 name it as lost"
             )));
         }
         if plans.iter().any(|plan| plan.lost != last.lost) {
@@ -73,23 +78,32 @@ impl<S: Shard> Router<S> {
                 host.id.0
             )));
         }
-        let members = || self.root.raw().status().configuration;
-        let has_quorum = members().is_quorum(|voter| !lost.contains(&voter));
+        let members = self.root.raw().status().configuration;
+        let has_quorum = members.is_quorum(|voter| !lost.contains(&voter));
         let directory =
             if has_quorum { self.read(Directory::clone).await?.into() } else { self.directory() };
-        let hosts: BTreeSet<NodeId> = members().members().filter(|id| !lost.contains(id)).collect();
-        let replicas = try_join_all(hosts.into_iter().map(|host| self.inventory_of(host))).await?;
+        let hosts = members.members().chain(directory.hosts.keys().copied());
+        let hosts: BTreeSet<NodeId> = hosts.filter(|host| !lost.contains(host)).collect();
+        // Without a quorum, this host may have missed shards and hosts for good. So the plan needs
+        // the newest copy of the directory that any host has.
+        let round = (!has_quorum).then_some(directory.round);
+        let asked = hosts.into_iter().map(|host| self.inventory_of(host, round));
+        let (replicas, copies): (Vec<_>, Vec<_>) = try_join_all(asked).await?.into_iter().unzip();
+        if let Some(newest) = copies.into_iter().flatten().max_by_key(|copy| copy.round) {
+            *lock(&self.copy) = newest.into();
+            return Err(Error::unavailable("the host has had an old directory; call again"));
+        }
         let mut plan = plan(&directory, &replicas.concat());
         plan.steps.retain(|_, step| has_quorum || *step != Step::Forget);
         Ok(plan)
     }
 
-    async fn inventory_of(&self, host: NodeId) -> Result<Vec<Replica>, Error> {
+    async fn inventory_of(&self, host: NodeId, round: Option<u64>) -> Result<Inventory, Error> {
         if host == self.groups.host_id() {
-            return Ok(self.inventory().await);
+            return Ok(self.inventory(round).await);
         }
-        match self.ask(host, Call::Inventory, SURVEY_TIMEOUT).await {
-            Ok(Served::Value(replicas)) => replicas.decode(),
+        match self.ask(host, Call::Inventory(round), SURVEY_TIMEOUT).await {
+            Ok(Served::Value(inventory)) => inventory.decode(),
             Ok(_) => Err(unexpected()),
             Err(error) => Err(Error::Unavailable(format!(
                 "host {} may have the last replica of a range; start it, or name it as lost: {}",
@@ -99,9 +113,12 @@ impl<S: Shard> Router<S> {
         }
     }
 
-    /// The replicas on this host.
-    pub(super) async fn inventory(&self) -> Vec<Replica> {
-        join_all(self.groups.list().into_iter().map(|status| self.examine(status))).await
+    /// The replicas on this host, and its copy of the directory if that is from after `round`.
+    pub(super) async fn inventory(&self, round: Option<u64>) -> Inventory {
+        let replicas = self.groups.list().into_iter().map(|status| self.examine(status));
+        let copy = self.directory();
+        let is_newer = round.is_some_and(|round| copy.round > round);
+        (join_all(replicas).await, is_newer.then(|| Directory::clone(&copy)))
     }
 
     async fn examine(&self, GroupStatus { id: group, leader, .. }: GroupStatus) -> Replica {
@@ -119,7 +136,7 @@ impl<S: Shard> Router<S> {
             return replica;
         }
         let leads = leader == Some(host);
-        let level = if leads { jangada::ReadLevel::Linearizable } else { OWN_STATE };
+        let level = if leads { ReadLevel::Linearizable } else { OWN_STATE };
         let read = range.read_at(level, |range: &Range<S>, _| range.header().cloned());
         if let Some(Ok(header)) = within(&*self.runtime, READ_TIMEOUT, read).await {
             (replica.header, replica.is_current) = (header, leads);

@@ -103,7 +103,8 @@ impl<S: Shard> Router<S> {
         let output = file.clone();
         let written = self.transfers.blocking(|| view.write_to(output).map_err(io::Error::other));
         let bytes = written.await?.bytes;
-        // A span only shrinks, so the backup has all keys that the range has afterwards.
+        // The span only shrinks while this handle runs, so the backup has all keys that the range
+        // has afterwards.
         match range.read(|range| range.header().cloned()).await.map_err(Error::unavailable)? {
             Some(header) if header.is_open() => {
                 let transfer = self.transfers.insert(file, self.runtime.now());

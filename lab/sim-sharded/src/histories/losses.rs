@@ -3,13 +3,14 @@
 use std::io::Cursor;
 
 use jangada::{GroupId, NodeId};
-use jangada_shards::Span;
 use jangada_shards::driver::RangeCommand;
+use jangada_shards::{Client, Span};
 
-use super::{A, B, C, D, E, LEFT_KEY, RIGHT_KEY, SECOND_US, SPLIT_KEY, Script, run_with};
+use super::{A, B, C, D, E, F, LEFT_KEY, RIGHT_KEY, SECOND_US, SPLIT_KEY, Script, run_with};
 use crate::application::{Operation, Request};
 use crate::departures::Departure;
 use crate::executor::OUTSIDE;
+use crate::machine::Observed;
 use crate::model::SHARDS;
 use crate::setup::Setup;
 use crate::store::{Query, Store, key};
@@ -107,16 +108,21 @@ pub fn keys_without_a_replica_are_reported_as_lost() -> Result<(), String> {
     })
 }
 
-/// The directory has lost its majority too. The ranges are forced all the same, and backed up.
+/// The directory has lost its majority too. The ranges are forced all the same, and backed up, even
+/// through a host that was down while the directory last changed.
 pub fn ranges_are_forced_and_backed_up_without_the_directory() -> Result<(), String> {
     run(&|world, range| {
         world.has_agents = true;
-        world.run_for(SECOND_US / 2)?;
+        world.run_for(2 * SECOND_US)?;
+        world.keep_down(F);
+        world.run_for(SECOND_US)?;
         world.has_agents = false;
         world.split(range)?;
         world.lose(&[B, C, D]);
+        world.bring_up(F);
         world.has_agents = true;
-        let (client, applied) = (world.new_client(), world.model.applied(0));
+        let client = Client::<Observed>::on(world.runtime_beside(F, false), [F.to_string()]);
+        let (applied, newest) = (world.model.applied(0), world.directory());
         let rescue = world.complete(OUTSIDE, async move {
             let (lost, mut file) =
                 (client.force_ranges(&[B, C, D]).await?, Cursor::new(Vec::new()));
@@ -126,6 +132,8 @@ pub fn ranges_are_forced_and_backed_up_without_the_directory() -> Result<(), Str
             world.checker.fail(None, "a shard is rescued without the directory", error.to_string())
         })?;
         world.keep_backup(0, &applied, bytes);
+        let copy = world.servers[F].running().router.directory();
+        world.expect(copy.round >= newest.round, "the plan rests on the newest directory")?;
         world.expect(lost.is_empty() && world.model.applied(0) == applied, "nothing is lost")
     })
 }
