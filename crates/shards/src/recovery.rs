@@ -61,6 +61,8 @@ pub(crate) struct Log {
     /// The voters of its newest configuration. Empty if it has received nothing of its group.
     pub(crate) voters: Vec<NodeId>,
     pub(crate) outgoing: Vec<NodeId>,
+    /// Whether its disk has lost data, so that it votes only after a leader has caught it up.
+    pub(crate) is_recovering: bool,
 }
 
 /// What a group needs next.
@@ -179,7 +181,8 @@ fn host_to_force(replicas: &[&Replica]) -> Option<NodeId> {
     let can_win = |candidate: &Log| {
         let Log { voters, outgoing, .. } = candidate.clone();
         Configuration { voters, outgoing, ..Configuration::default() }.is_quorum(|voter| {
-            logs.iter().any(|(log, _)| log.member == voter && log.last <= candidate.last)
+            let own = logs.iter().find(|(log, _)| log.member == voter);
+            own.is_some_and(|(log, _)| !log.is_recovering && log.last <= candidate.last)
         })
     };
     if candidates().any(|(log, _)| can_win(log)) {

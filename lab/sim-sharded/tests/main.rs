@@ -95,6 +95,7 @@ histories! {
     forced_range_takes_back_the_keys_of_a_lost_half,
     loss_within_a_split_forces_both_halves,
     the_most_complete_replica_is_forced,
+    replica_that_missed_a_move_is_forced,
     keys_without_a_replica_are_reported_as_lost,
     ranges_are_forced_and_backed_up_without_the_directory,
 }

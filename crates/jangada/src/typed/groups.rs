@@ -228,14 +228,17 @@ impl<S: Replicated> Groups<S> {
         self.raw.force_single_member(id)
     }
 
-    /// As [`Groups::force_single_member`], but the group applies `first` before any new command and
-    /// any linearizable read, even if the host crashes meanwhile. The reply is dropped.
+    /// As [`Groups::force_single_member`], for a program that has examined the group's members on
+    /// all remaining hosts. The group applies `first` before any new command and any linearizable
+    /// read, even if the host crashes meanwhile. The reply is dropped.
     ///
     /// A forced group may be back at a state from before a split, and claim keys that another group
     /// serves. With `first`, you can keep it from serving until you have checked that.
     ///
     /// # Errors
-    /// Also [`GroupError::Command`], unless `first` has version 1 and at most 16 KiB.
+    /// [`GroupError::HasQuorum`] if the group has a leader, or if its *other* running hosts are a
+    /// majority. A running host may have left the group without this member's knowledge.
+    /// [`GroupError::Command`] unless `first` has version 1 and at most 16 KiB.
     pub fn force_single_member_with(
         &self,
         id: GroupId,

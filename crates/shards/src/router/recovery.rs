@@ -131,6 +131,7 @@ impl<S: Shard> Router<S> {
             last: (status.last_term, status.last),
             voters: status.configuration.voters.clone(),
             outgoing: status.configuration.outgoing.clone(),
+            is_recovering: status.is_recovering,
         });
         if status.applied_state.pending_split().is_some() {
             return replica;

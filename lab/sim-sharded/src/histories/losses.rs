@@ -96,6 +96,20 @@ pub fn the_most_complete_replica_is_forced() -> Result<(), String> {
     })
 }
 
+/// The last replica of a range has missed a move. It counts on a host that runs, but has left the
+/// range, so the hosts that it knows seem to be a majority.
+pub fn replica_that_missed_a_move_is_forced() -> Result<(), String> {
+    run(&|world, range| {
+        world.perform(A, |groups| groups.set_hosts(range, &[A, B, D]))?;
+        world.perform(A, |groups| groups.transfer_leadership(range, B))?;
+        world.keep_down(A);
+        world.perform(B, |groups| groups.set_hosts(range, &[A, B, C]))?;
+        world.run_until("the host has left the range", &|world| world.has_tombstone(D, range))?;
+        world.recover_without(&[B, C]);
+        world.run_until("the range is forced", &|world| world.checker.is_suspended(range))
+    })
+}
+
 /// A range has lost all its hosts. The operator learns that, deletes the shard and removes them.
 pub fn keys_without_a_replica_are_reported_as_lost() -> Result<(), String> {
     run(&|world, old| {

@@ -15,17 +15,28 @@ use super::moving::hosts_of;
 use super::observer::{request_wait_us, running};
 use super::{GroupError, GroupOperation, Outcome};
 use crate::host::goal::GoalContext;
+use crate::host::shared::HostRow;
 use crate::member::{GroupId, Status};
 
 /// The minimum number of election timeouts for which the operation watches the group. A leader
 /// without a quorum steps down within two timeouts, and a follower gives up its leader within two.
 const WATCHED_TIMEOUTS: u64 = 3;
 
+/// How much the caller knows of the group.
+pub(super) enum Caller {
+    /// It knows only this member, so a majority of running hosts is taken for a quorum.
+    Operator,
+    /// It has examined all remaining members, and found that they cannot elect a leader. For
+    /// example, this member has missed a move, and counts on a host that has left the group since.
+    /// Only a majority without this host is refused then, because it could begin a second history.
+    /// The forced member applies `first` before any new command.
+    Coordinator { first: Vec<u8> },
+}
+
 /// The operation `force_single_member`.
 pub(super) struct Force {
     group: GroupId,
-    /// The command that the forced member applies before any new one.
-    command: Option<Vec<u8>>,
+    caller: Caller,
     /// When the current wait began: when the operation first saw the member run, or, after forcing,
     /// when it first saw the reopened member run.
     since_us: Option<u64>,
@@ -36,10 +47,10 @@ pub(super) struct Force {
 }
 
 impl Force {
-    pub(super) fn new(group: GroupId, command: Option<Vec<u8>>) -> Force {
+    pub(super) fn new(group: GroupId, caller: Caller) -> Force {
         Force {
             group,
-            command,
+            caller,
             since_us: None,
             no_quorum: ProblemTimer::default(),
             is_forced: false,
@@ -78,13 +89,17 @@ impl GroupOperation for Force {
 
         let timeouts_us = context.options().election_timeout_us.saturating_mul(WATCHED_TIMEOUTS);
         let watch_us = timeouts_us.max(GRACE_PERIOD_US);
-        let has_quorum = has_quorum(context, &status);
+        let mut rows = context.shared().hosts();
+        let mut first = None;
+        if let Caller::Coordinator { first: command } = &self.caller {
+            rows.retain(|row| row.id != context.shared().host_id());
+            first = Some(command.clone());
+        }
+        let has_quorum = has_quorum(&rows, &status);
         if has_quorum && waited_us >= watch_us {
             return Poll::Ready(Err(GroupError::HasQuorum(group)));
         }
-        if self.no_quorum.lasts(!has_quorum, now_us, watch_us)
-            && context.force(self.command.clone())
-        {
+        if self.no_quorum.lasts(!has_quorum, now_us, watch_us) && context.force(first) {
             tracing::warn!(%group, "a group is forced to have this host as its only voter");
             self.is_forced = true;
             self.since_us = None;
@@ -93,10 +108,9 @@ impl GroupOperation for Force {
     }
 }
 
-/// Whether the group has a leader, or enough of its hosts are up to elect one.
-fn has_quorum(context: &GoalContext<'_>, status: &Status) -> bool {
-    let rows = context.shared().hosts();
+/// Whether the group has a leader, or enough of these hosts are up to elect one.
+fn has_quorum(rows: &[HostRow], status: &Status) -> bool {
     let Configuration { voters, outgoing, .. } = &*status.configuration;
-    let is_up = |voters: &Vec<_>| voters.is_empty() || is_majority_up(&rows, &hosts_of(voters));
+    let is_up = |voters: &Vec<_>| voters.is_empty() || is_majority_up(rows, &hosts_of(voters));
     status.soft_state.leader.is_some() || (is_up(voters) && is_up(outgoing))
 }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::create::Create;
 use super::delete::Delete;
 use super::discard::{Discard, ForceDelete};
-use super::force::Force;
+use super::force::{Caller, Force};
 use super::moving::{Move, hosts_of};
 use super::observer::{Observer, unavailable};
 use super::split::{Split, SplitCommands};
@@ -149,7 +149,7 @@ impl<M: StateMachine> Groups<M> {
     /// Forces a group that has lost its quorum, as [`crate::Groups::force_single_member`]
     /// describes. Acknowledged writes may be lost.
     pub fn force_single_member(&self, id: GroupId) -> Response<()> {
-        self.operations.submit(Ok(Force::new(id, None)))
+        self.operations.submit(Ok(Force::new(id, Caller::Operator)))
     }
 
     /// As [`crate::Groups::force_single_member_with`]. `first` reaches the state machine as the
@@ -158,7 +158,7 @@ impl<M: StateMachine> Groups<M> {
         if first.len() > SPLIT_COMMAND_BYTES_MAX {
             return ResponseFuture::ready(Err(GroupError::Command(ProposeError::TooLarge)));
         }
-        self.operations.submit(Ok(Force::new(id, Some(first.to_vec()))))
+        self.operations.submit(Ok(Force::new(id, Caller::Coordinator { first: first.to_vec() })))
     }
 
     /// Removes a failed member with its data, as [`crate::Groups::discard`] describes.
