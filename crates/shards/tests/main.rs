@@ -129,6 +129,8 @@ async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_continues_a_rang
     client.create_with("a", add("x", 1)).await?;
     cluster.until(|health| is_tidy(health) && health.ranges().any(|own| own.lag() == 0)).await;
     client.add_host(NodeId(4), "127.0.0.1:1").await?;
+    // Meanwhile, the hosts save their copies of the directory, which they do in each round.
+    assert_force_is_refused(&client, [1, 2], "host 1 still runs").await;
     for id in 1..=3 {
         cluster.stop_host(NodeId(id)).await;
     }
@@ -138,17 +140,22 @@ async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_continues_a_rang
     for problem in ["the directory has no leader", "host 4 does not", "of \"a\" has no leader"] {
         assert!(problems.contains(problem), "{problems}");
     }
-    let began = Instant::now();
-    for (lost, advice) in [([1, 2, 3], "host 3 still runs"), ([1, 2, 5], "host 4 may have")] {
-        let hasty = client.with_timeout(Duration::from_secs(2));
-        // A busy machine may let the call time out before the host has answered.
-        while !hasty.force_ranges(&lost.map(NodeId)).await.unwrap_err().to_string().contains(advice)
-        {
-            assert!(began.elapsed() < Duration::from_secs(300), "no error says {advice:?}");
-        }
-    }
+    assert_force_is_refused(&client, [1, 2], "host 4 may have the last replica").await;
     assert_eq!(client.force_ranges(&[1, 2, 4].map(NodeId)).await?, []);
     assert_eq!(client.propose("a", add("x", 1)).await?, 2);
     client.backup("a", Cursor::new(Vec::new())).await?;
     Ok(())
+}
+
+/// The client retries a refusal for its whole timeout. On a busy machine, the timeout may end
+/// before any host has answered, so the call is repeated.
+async fn assert_force_is_refused(client: &Client<Counters>, lost: [u64; 2], reason: &str) {
+    let (client, began) = (client.with_timeout(Duration::from_secs(4)), Instant::now());
+    loop {
+        let error = client.force_ranges(&lost.map(NodeId)).await.expect_err("it is refused");
+        if error.to_string().contains(reason) {
+            return;
+        }
+        assert!(began.elapsed() < Duration::from_secs(300), "{error}");
+    }
 }

@@ -321,7 +321,7 @@ impl Checker {
         let Recovered { hard_state, range, .. } = recovered;
         let record = self.groups.entry(place.group).or_default();
         let committed = record.invariants.committed();
-        // The forced entries have a new term. The lost members may have used that term too, for other
+        // The forced entries have a new term. The lost members may have used that term for other
         // entries, so these are shown to the invariants only once the old history has ended.
         let (log, term) = (small_log(range), hard_state.term);
         let is_forced = |index: &u64| log.term_at(Index(*index)) == Some(term);

@@ -1,7 +1,7 @@
 //! Entries that a member appends without an election, before it runs, to continue alone.
 //!
-//! `identity/forced.rs` does that for the root group, and explains what is lost. This module has the
-//! part that all groups share, and forces a hosted group while its host runs.
+//! `identity/forced.rs` does that for the root group, and explains what is lost. This module has
+//! the part that all groups share, and forces a hosted group while its host runs.
 
 use jangada_entry::{
     CONFIGURATION_VERSION, EntryBuilder, EntryType, ProposalId, encode_configuration,
