@@ -548,7 +548,7 @@ mutants:
 
 - name: agent_renewal_skips_the_lease
   bug: An agent's renewal is acknowledged, but does not reach its lease
-  find: jangada sim --seed 0 --world health --members 3
+  find: jangada sim --seed 0 --world health --members 3 --faults none --seconds 60
   prints: a lock has one holder
   edits:
   - file: crates/consul/src/http/agents.rs
