@@ -192,6 +192,7 @@ fn sharded_histories(states: &mut u64) -> Option<String> {
         sharded::forced_range_takes_back_the_keys_of_a_lost_half,
         sharded::the_most_complete_replica_is_forced,
         sharded::backup_from_a_replica_that_lags_has_the_newest_write,
+        sharded::range_that_returns_serves_only_before_its_deletion_ends,
     ];
     histories.into_iter().find_map(|history| {
         *states += 1;

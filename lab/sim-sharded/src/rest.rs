@@ -177,9 +177,6 @@ impl World {
     }
 
     fn check_order(&self) -> Result<(), Unrest> {
-        require(!self.is_departing, WORK_FINISHES, None, || {
-            format!("the hosts {:?} cannot leave: {:?}", self.leaving, self.last_refusal)
-        })?;
         let directory = self.directory();
         let mut groups: BTreeMap<GroupId, Vec<Status>> = BTreeMap::new();
         for server in self.servers.iter() {
@@ -201,6 +198,9 @@ impl World {
                 groups.entry(group).or_default().extend(status);
             }
         }
+        require(!self.is_departing, WORK_FINISHES, None, || {
+            format!("the hosts {:?} cannot leave: {:?}", self.leaving, self.last_refusal)
+        })?;
         for &group in directory.ranges.keys() {
             check_range(group, groups.get(&group).map_or(&[], Vec::as_slice))?;
             self.check_place(group, &groups[&group])?;

@@ -113,7 +113,7 @@ mutants:
 
 - name: name_is_free_before_its_shard_is_sealed
   bug: A deletion succeeds while clients with old routes can still use the shard
-  finders: [sharded world]
+  finders: [sharded histories]
   prints: a shard serves from its creation
   edits:
   - file: crates/shards/src/directory.rs

@@ -91,7 +91,10 @@ pub fn the_most_complete_replica_is_forced() -> Result<(), String> {
         world.perform(A, |groups| groups.set_hosts(range, &[A, B, C, D]))?;
         world.keep_down(D);
         world.write(range, LEFT_KEY)?;
-        world.recover_without(&[B, C]);
+        world.lose(&[B, C]);
+        // Otherwise the leader would give the returning replica the write.
+        world.run_until("the leader has stepped down", &|world| !world.leads(A, range))?;
+        world.recover();
         world.run_until("the range is forced", &|world| world.checker.is_suspended(range))
     })
 }
@@ -165,9 +168,13 @@ impl World {
         self.perform(B, |groups| groups.split(group, left, right))
     }
 
-    /// Loses these hosts, starts all others, and lets the operator begin.
     fn recover_without(&mut self, lost: &[NodeId]) {
         self.lose(lost);
+        self.recover();
+    }
+
+    /// Starts the hosts that remain, and lets the operator begin.
+    fn recover(&mut self) {
         self.servers.ids().into_iter().for_each(|host| self.bring_up(host));
         self.has_agents = true;
         self.depart();

@@ -11,7 +11,6 @@ use super::{A, B, C, D, E, F, LEFT_KEY, RIGHT_KEY, SECOND_US, run, run_with};
 use crate::executor::OUTSIDE;
 use crate::machine::{Command, Observed};
 use crate::model::{Existence, SHARDS};
-use crate::process::Death;
 use crate::setup::Setup;
 use crate::store::KEYS;
 use crate::world::{Stopped, World};
@@ -144,15 +143,34 @@ pub fn deletion_waits_for_a_range_without_a_quorum() -> Result<(), String> {
     })
 }
 
-/// The leader acknowledges a write and dies. The others hold the write, but do not know that it is
-/// committed, and one of them is asked for a backup.
+/// A range regains its majority during its deletion, and gets a write before any agent has sealed
+/// it. That is allowed only if the deletion has not been reported as complete.
+pub fn range_that_returns_serves_only_before_its_deletion_ends() -> Result<(), String> {
+    run(&|world, range| {
+        let client = world.client_of_reported_cluster()?;
+        [B, C].into_iter().for_each(|host| world.keep_down(host));
+        world.has_agents = true;
+        world.model.set(0, Existence::Unknown);
+        let deleting = async move { client.delete(SHARDS[0]).await };
+        world.spawn(OUTSIDE, deleting, |world, _| world.model.set(0, Existence::Absent));
+        world.run_for(6 * SECOND_US)?;
+        world.has_agents = false;
+        [B, C].into_iter().for_each(|host| world.bring_up(host));
+        let answer = world.ask(A, (0, range), world.put(LEFT_KEY));
+        world.wait("a write", &answer).map(drop)
+    })
+}
+
+/// The leader acknowledges a write and dies. The replica that is asked for a backup next has missed
+/// that write.
 pub fn backup_from_a_replica_that_lags_has_the_newest_write() -> Result<(), String> {
     run(&|world, range| {
         let client = world.client_of_reported_cluster()?;
+        world.keep_down(B);
         world.write(range, RIGHT_KEY)?;
-        // Without a word from the dead leader's connections, an election takes its whole timeout.
-        world.servers[A].stays_down = true;
-        world.end(A, Death::PowerLost);
+        world.keep_down(A);
+        world.bring_up(B);
+        world.run_until("the replica runs", &|world| world.servers[B].status(range).is_some())?;
         let applied = world.model.applied(0);
         let written = world.complete(OUTSIDE, async move {
             let mut file = Cursor::new(Vec::new());
@@ -189,7 +207,7 @@ impl World {
         })
     }
 
-    fn leads(&self, host: NodeId, group: GroupId) -> bool {
+    pub(super) fn leads(&self, host: NodeId, group: GroupId) -> bool {
         self.raft(host, group, |raft| raft.leader() == Some(raft.id())) == Some(true)
     }
 }
