@@ -52,9 +52,8 @@ impl World {
         if hosts.len() > 2 {
             hosts.remove(self.load.below(hosts.len() as u64) as usize);
         }
-        let voters = hosts.iter().filter(|host| host.0 <= self.setup.root_voters).count() as u64;
         let is_due = self.setup.departure == Departure::Loss && self.leaving.is_empty();
-        if is_due && !self.is_calm && hosts.len() == 2 && voters <= self.setup.root_voters / 2 {
+        if is_due && !self.is_calm && hosts.len() == 2 && self.setup.directory_outlasts(&hosts) {
             self.lose(&hosts);
             self.depart();
         }

@@ -84,7 +84,8 @@ impl World {
     /// without adding ranges.
     pub(crate) fn split_anywhere(&mut self, host: NodeId, group: GroupId) {
         let Some(process) = &self.servers[host].process else { return };
-        // Only an agent could tell whether a range without a leader is about to be forced.
+        // An agent never splits a suspended range, so this operator must not either. After a loss,
+        // a range without a leader may be just about to be suspended.
         let is_led = process.groups.status(group).is_ok_and(|status| status.leader.is_some());
         if !self.checker.lost.is_empty() && (!is_led || self.checker.is_suspended(group)) {
             return;

@@ -95,9 +95,7 @@ impl World {
         self.stop_faults();
         (self.is_calm, self.has_agents) = (true, true);
         // Without the directory, nothing is repaired.
-        let has_directory =
-            self.checker.lost.iter().filter(|host| host.0 <= self.setup.root_voters);
-        let has_directory = has_directory.count() as u64 <= self.setup.root_voters / 2;
+        let has_directory = self.setup.directory_outlasts(&self.checker.lost);
         let rest = if has_directory { self.come_to_rest()? } else { Rest::default() };
         self.use_all_keys()?;
         Ok(rest)

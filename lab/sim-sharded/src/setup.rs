@@ -151,6 +151,12 @@ impl Setup {
         (self.hosts - u64::from(self.grows)).max(self.root_voters)
     }
 
+    /// Whether the directory keeps a majority of its first voters without these hosts.
+    pub(crate) fn directory_outlasts(&self, lost: &[NodeId]) -> bool {
+        let voters = lost.iter().filter(|host| host.0 <= self.root_voters);
+        voters.count() as u64 <= self.root_voters / 2
+    }
+
     pub(crate) fn zone_of(&self, host: NodeId) -> u64 {
         host.0 % self.zones
     }
