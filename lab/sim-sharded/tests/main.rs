@@ -92,6 +92,7 @@ histories! {
     balancer_passes_over_a_member_that_is_still_applying,
     blocked_leader_is_visible_and_can_be_moved_away,
     backup_from_a_replica_that_lags_has_the_newest_write,
+    backup_that_meets_a_split_on_the_worker_fails,
     forced_range_does_not_serve_the_keys_of_a_split_that_it_missed,
     forced_range_takes_back_the_keys_of_a_lost_half,
     loss_within_a_split_forces_both_halves,

@@ -2,6 +2,7 @@
 
 use std::io::Cursor;
 
+use futures_util::FutureExt;
 use jangada::driver::Job;
 use jangada::{GroupError, GroupId, GroupState, HostProblem, NodeId, SessionError, Trouble};
 use jangada_shards::Client;
@@ -179,6 +180,26 @@ pub fn backup_from_a_replica_that_lags_has_the_newest_write() -> Result<(), Stri
         world.expect(written.is_ok(), "a backup outlasts the loss of a leader")?;
         world.keep_backup(0, &applied, written.unwrap_or_default());
         Ok(())
+    })
+}
+
+/// A backup asks for its view while a worker is about to apply a split. The view would show the
+/// split in progress, and no restore takes such a backup.
+pub fn backup_that_meets_a_split_on_the_worker_fails() -> Result<(), String> {
+    run(&|world, range| {
+        let handle = world.servers[A].running().groups.get(range).expect("the range runs");
+        let mut view = Box::pin(async move { handle.raw().backup_view().await.map(drop) });
+        // The backup passes its read barrier before the split begins.
+        world.expect(view.as_mut().now_or_never().is_none(), "a backup waits for its quorum")?;
+        world.run_for(SECOND_US / 10)?;
+        world.servers[A].held_group = Some(range);
+        world.begin_split(range);
+        world.run_for(SECOND_US / 10)?;
+        let view = world.begin(A, view);
+        world.run_for(SECOND_US / 10)?;
+        world.release_jobs(A);
+        let is_refused = world.wait("the view", &view)?.is_err();
+        world.expect(is_refused, "no backup shows a split in progress")
     })
 }
 

@@ -37,15 +37,16 @@ impl<M: StateMachine> Member<M> {
     pub(in crate::member) fn view_requested(&mut self, request: ViewRequest) {
         let support = self.applier.offers();
         let respond = move |view| drop(request.0.send((support, view)));
-        // While a snapshot is installed, the state may not match the applied state. While a split
-        // is pending, the state belongs to two groups.
-        let is_splitting = self.applier.state().pending_split().is_some();
-        if self.is_paused() || self.is_quarantined() || is_splitting {
+        // While a snapshot is installed, the state may not match the applied state.
+        if self.is_paused() || self.is_quarantined() {
             return respond(Err(SnapshotError::Unavailable));
         }
         self.with_machine(
             "snapshot",
             move |applier| match support {
+                // While a split is pending, the state belongs to two groups. Only the worker can
+                // tell, because it may apply a split before it takes this job.
+                _ if applier.state().pending_split().is_some() => Err(SnapshotError::Unavailable),
                 SnapshotSupport::Whole => {
                     Ok(BackupSource::Whole(applier.state().encode(), applier.machine().view()))
                 }
