@@ -186,10 +186,10 @@ impl<S: Shard> ShardFront<S> {
         let work = match &request.call {
             _ if !is_local => None,
             Call::Propose(.., command) => Some((Resource::Writes, command.1.0.len())),
-            Call::Replicas => Some((Resource::Processors, 1)),
-            Call::Download(..) | Call::Upload(..) | Call::List | Call::Health => {
-                Some((Resource::DiskReads, 1))
-            }
+            // The health and a recovery ask all hosts for these, so they wait for another resource.
+            Call::Replicas | Call::Inventory(_) => Some((Resource::Processors, 1)),
+            Call::Health | Call::ForceRanges(_) => Some((Resource::DiskReads, 1)),
+            Call::Download(..) | Call::Upload(..) | Call::List => Some((Resource::DiskReads, 1)),
             _ => None,
         };
         let _turn = match work {
