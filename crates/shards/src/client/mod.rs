@@ -77,7 +77,8 @@ impl<S: Shard> Client<S> {
     ///
     /// # Errors
     /// After [`Error::InDoubt`] the command is applied once or not at all, and after
-    /// [`Error::ReplyLost`] it was applied. After any other error it never is.
+    /// [`Error::ReplyLost`] it was applied. After any other error it never is, unless its range is
+    /// [forced](Client::force_ranges) later.
     pub async fn propose(&self, shard: &str, command: S::Command) -> Result<S::Reply, Error> {
         let (key, command) = encode::<S>(command)?;
         let reply = self.routes.propose(&mut self.attempts(), (shard, &key), &command).await?;
@@ -203,6 +204,8 @@ impl<S: Shard> Client<S> {
     /// complete replica. **Acknowledged commands that only the lost hosts had are gone**, and those
     /// hosts must never run again with their data. The ranges then get new replicas by themselves.
     /// Afterwards, [remove](Client::remove_host) the lost hosts.
+    ///
+    /// A forced replica applies its whole log, so a command that had failed may take effect.
     ///
     /// Returns the keys of which no range remains. The call needs all other hosts, but no quorum of
     /// the directory.
