@@ -234,7 +234,7 @@ fn bench_groups_measures_writes_through_the_client_of_the_shards() {
 fn bench_groups_fills_the_log_with_the_requested_bytes() {
     let figure = twelve_groups(&["--scenario=log", "--log-writes=20MiB", "--window=50ms"]);
     assert!(figure("appended to a log, MiB") >= 20.0);
-    assert!(figure("largest log, MiB") > 0.0);
+    assert!(figure("largest log with its spare files, MiB") > 0.0);
 }
 
 #[test]

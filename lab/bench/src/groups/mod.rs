@@ -161,12 +161,11 @@ pub(crate) fn log_size(
         }
     };
     let appended = sum(&replies, |reply| reply.appended_bytes);
-    let options = jangada::wal::Options::default();
-    let bound = options.log_bytes_max + 2 * options.segment_bytes_max;
+    let limit = jangada::wal::Options::default().log_bytes_max;
     Ok(vec![
         ("appended to a log, MiB", appended / replies.len() as f64 / MIB),
-        ("largest log, MiB", peak_bytes as f64 / MIB),
-        ("its limit and two segments, MiB", bound as f64 / MIB),
+        ("largest log with its spare files, MiB", peak_bytes as f64 / MIB),
+        ("limit of the log, MiB", limit as f64 / MIB),
         ("rewritten, %", 100.0 * sum(&replies, |reply| reply.rewritten_bytes) / appended),
         ("failed writes", sum(&replies, |reply| reply.failures)),
     ])
