@@ -188,3 +188,12 @@ mutants:
   - file: crates/jangada/src/handle/backup.rs
     before: BackupPermit::take(self)?.view(Some(self.read_barrier()))
     after: BackupPermit::take(self)?.view(None)
+
+- name: backup_shows_a_split_in_progress
+  bug: A backup that meets a split succeeds, but no restore takes it
+  finders: [sharded histories]
+  prints: no backup shows a split in progress
+  edits:
+  - file: crates/jangada/src/member/snapshots/view.rs
+    before: _ if applier.state().pending_split().is_some() =>
+    after: _ if applier.state().pending_split().is_some() && false =>
