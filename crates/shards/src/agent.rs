@@ -25,7 +25,7 @@ use crate::key::{KEY_BYTES_MAX, Key, Span};
 use crate::lock;
 use crate::machine::{Layout, Shard};
 use crate::range::{Header, RangeCommand, ShardId};
-use crate::router::{Meter, OWN_STATE, Router};
+use crate::router::{Meter, OWN_STATE, Router, has_leader};
 
 /// Fewer keys than this say too little about where the load of a range lies.
 const SAMPLES_MIN: usize = 8;
@@ -216,7 +216,7 @@ impl<S: Shard> Agent<S> {
     fn follow(&mut self, directory: Arc<Directory>) {
         let root = self.router.root.status();
         if directory.round >= self.router.directory().round
-            || root.leader.is_some() && root.applied == root.last
+            || has_leader(&root) && root.applied == root.last
         {
             *lock(&self.router.copy) = directory.clone();
         }
@@ -295,14 +295,13 @@ impl<S: Shard> Agent<S> {
         let (group, leads, now) = (status.id, self.leads(status), self.router.runtime.now());
         let directory = self.directory.clone();
         let entry = directory.ranges.get(&group);
+        let is_led = self.is_led(group) || entry.is_some_and(|own| directory.is_led(&own.range));
         let seen = self.seen.entry(group).or_default();
         // A group that is being restored has the header of its backup.
         let header = seen.header().filter(|_| entry.is_some() || group >= GroupId::DRAWN_MIN);
         let is_garbage = directory.is_garbage(group, header);
         let is_deleting = header.is_some_and(|header| directory.is_deleting(header));
         let is_unsealed = seen.inspection.is_some() && header.is_some_and(|own| !own.is_sealed);
-        let is_led =
-            status.leader.is_some() || entry.is_some_and(|own| directory.is_led(&own.range));
         let is_stuck = !is_led && (is_garbage || is_deleting);
         seen.stuck_since = is_stuck.then(|| seen.stuck_since.unwrap_or(now));
         if seen.stuck_since.is_some_and(|since| since + ELECTION_PATIENCE <= now) {
@@ -363,13 +362,13 @@ impl<S: Shard> Agent<S> {
     fn cleared(&self, groups: &[GroupStatus]) -> BTreeSet<ShardId> {
         let deleting = self.directory.shards.values().filter(|shard| shard.is_deleting);
         let mut cleared: BTreeSet<ShardId> = deleting.map(|shard| shard.id).collect();
-        for GroupStatus { id, state, leader, .. } in groups {
+        for GroupStatus { id, state, .. } in groups {
             let listed = self.directory.ranges.get(id).map(|entry| &entry.range.header);
             match listed.or_else(|| self.seen.get(id)?.header()) {
                 Some(header) if !header.is_sealed => _ = cleared.remove(&header.shard),
                 // It may be the new half of any range.
                 None if *id >= GroupId::DRAWN_MIN
-                    && (leader.is_some() || *state == GroupState::Opening) =>
+                    && (self.is_led(*id) || *state == GroupState::Opening) =>
                 {
                     cleared.clear()
                 }
@@ -401,6 +400,10 @@ impl<S: Shard> Agent<S> {
 
     fn inspection(&self, group: GroupId) -> Option<&Inspection> {
         self.seen.get(&group)?.inspection.as_ref()
+    }
+
+    fn is_led(&self, group: GroupId) -> bool {
+        self.router.groups.get(group).is_ok_and(|range| has_leader(&range.status()))
     }
 
     fn leads(&self, status: &GroupStatus) -> bool {

@@ -91,6 +91,8 @@ histories! {
     session_of_one_half_is_refused_by_the_other,
     balancer_passes_over_a_member_that_is_still_applying,
     blocked_leader_is_visible_and_can_be_moved_away,
+    learner_of_a_deposed_leader_goes_with_its_group,
+    host_without_a_vote_shows_that_the_directory_has_no_leader,
     backup_from_a_replica_that_lags_has_the_newest_write,
     backup_that_meets_a_split_on_the_worker_fails,
     forced_range_does_not_serve_the_keys_of_a_split_that_it_missed,

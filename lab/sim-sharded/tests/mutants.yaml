@@ -197,3 +197,11 @@ mutants:
   - file: crates/jangada/src/member/snapshots/view.rs
     before: _ if applier.state().pending_split().is_some() =>
     after: _ if applier.state().pending_split().is_some() && false =>
+
+- name: named_leader_counts_as_alive
+  bug: A learner that still names its deposed leader stays as an orphan
+  finders: [sharded histories]
+  edits:
+  - file: crates/shards/src/router/mod.rs
+    before: age < LEADER_SILENCE
+    after: age < LEADER_SILENCE || true

@@ -9,7 +9,7 @@ use jangada::net::is_secured;
 use jangada::raw::MemberGoal;
 use jangada::{MemberError, MemberRole, NodeId};
 
-use super::{OWN_STATE, Router};
+use super::{OWN_STATE, Router, has_leader};
 use crate::balancer::crowding;
 use crate::directory::{Change, Directory, Outcome};
 use crate::error::Error;
@@ -28,7 +28,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 impl<S: Shard> Router<S> {
     /// Asks all hosts for their replicas. This needs no quorum of any group.
     pub(crate) async fn health(&self) -> Health {
-        let has_leader = self.root.status().leader.is_some();
+        let is_led = has_leader(&self.root.status());
         let own = self.root.read_at(OWN_STATE, |own, _| own.clone());
         let copy = self.directory();
         let own = own.await.ok().filter(|own| own.round >= copy.round);
@@ -44,7 +44,7 @@ impl<S: Shard> Router<S> {
         let hosts: BTreeMap<NodeId, bool> = hosts.collect();
         let surveys = join_all(hosts.keys().map(|id| self.survey(*id))).await;
         let surveys = hosts.keys().zip(surveys).filter_map(|(id, survey)| Some((*id, survey?)));
-        Health::of(directory, has_leader, &hosts, &surveys.collect(), &self.settings)
+        Health::of(directory, is_led, &hosts, &surveys.collect(), &self.settings)
     }
 
     async fn survey(&self, host: NodeId) -> Option<Survey> {

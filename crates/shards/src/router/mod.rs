@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use jangada::{
     GroupId, Groups, Handle, Index, NodeId, ProposeError, ReadLevel, SessionError, SessionId,
+    Status,
 };
 use jangada_listen::{ResponseMemory, Share};
 
@@ -37,6 +38,9 @@ const SAMPLES: usize = 64;
 
 /// How long a lookup waits for the directory's quorum, before it uses this host's copy.
 const DIRECTORY_PATIENCE: Duration = Duration::from_millis(500);
+
+/// After this long without a word, a leader counts as gone. It is several election timeouts.
+const LEADER_SILENCE: Duration = Duration::from_secs(5);
 
 /// Reads what this host has applied, whether or not the group has a quorum.
 pub(crate) const OWN_STATE: ReadLevel = ReadLevel::AtLeast(Index(0));
@@ -302,7 +306,7 @@ impl<S: Shard> Router<S> {
         let listed = match copied {
             // Only a quorum can tell that a shard does not exist.
             None => self.read(find).await?,
-            Some(_) if self.root.status().leader.is_none() => copied,
+            Some(_) if !has_leader(&self.root.status()) => copied,
             Some(_) => {
                 let read = within(&*self.runtime, DIRECTORY_PATIENCE, self.read(find)).await;
                 read.and_then(Result::ok).unwrap_or(copied)
@@ -355,6 +359,13 @@ impl<S: Shard> Router<S> {
             kind(format!("cannot change the directory: {error}"))
         })
     }
+}
+
+/// Whether a member leads, or hears from a leader. It is not enough that it names one, because a
+/// member without a vote never campaigns, and so names the leader of its term for ever.
+pub(crate) fn has_leader(status: &Status) -> bool {
+    let is_heard = status.leader_contact_age.is_some_and(|age| age < LEADER_SILENCE);
+    status.is_leader || status.leader.is_some() && is_heard
 }
 
 fn answer<S: Shard>(range: &Range<S>, key: &Key, query: S::Query) -> Result<Served, Error> {

@@ -5,6 +5,7 @@ use std::io::Cursor;
 use futures_util::FutureExt;
 use jangada::driver::Job;
 use jangada::{GroupError, GroupId, GroupState, HostProblem, NodeId, SessionError, Trouble};
+use jangada_raft::Raft;
 use jangada_shards::Client;
 use jangada_shards::driver::RangeCommand;
 
@@ -159,6 +160,43 @@ pub fn range_that_returns_serves_only_before_its_deletion_ends() -> Result<(), S
         [B, C].into_iter().for_each(|host| world.bring_up(host));
         let answer = world.ask(A, (0, range), world.put(LEFT_KEY));
         world.wait("a write", &answer).map(drop)
+    })
+}
+
+/// A leader loses its quorum while a learner catches up. The learner never campaigns, and so names
+/// that leader for ever. It must go all the same, because its group belongs to no shard.
+pub fn learner_of_a_deposed_leader_goes_with_its_group() -> Result<(), String> {
+    run(&|world, _| {
+        let group = world.create(A, &[A, B, C])?;
+        drop(world.servers[A].running().groups.set_hosts(group, &[A, B, D]));
+        let names_leader = |world: &World| world.raft(D, group, Raft::leader).flatten().is_some();
+        world.run_until("the learner has a leader", &names_leader)?;
+        world.servers[D].paused_until_us = world.now_us() + 3 * SECOND_US;
+        [B, C].into_iter().for_each(|host| world.keep_down(host));
+        world.run_for(5 * SECOND_US)?;
+        world.expect(names_leader(world), "the learner names its former leader")?;
+        world.has_agents = true;
+        world.run_for(20 * SECOND_US)?;
+        world.expect(world.has_tombstone(D, group), "no learner outlasts its group")
+    })
+}
+
+/// The directory's leader steps down, but keeps running. A host without a vote must notice that.
+pub fn host_without_a_vote_shows_that_the_directory_has_no_leader() -> Result<(), String> {
+    run(&|world, _| {
+        let client = world.client_of_reported_cluster()?;
+        let has_leader = |world: &mut World| {
+            let client = client.clone();
+            let health = world.complete(OUTSIDE, async move { client.health().await })?;
+            Ok(health.ok().map(|health| health.directory_has_leader))
+        };
+        let before = has_leader(world)?;
+        let mut followers = vec![A, B, C, D, E];
+        followers.retain(|host| !world.leads(*host, GroupId::ROOT));
+        followers[..3].iter().for_each(|host| world.keep_down(*host));
+        world.run_for(10 * SECOND_US)?;
+        let is_shown = [before, has_leader(world)?] == [Some(true), Some(false)];
+        world.expect(is_shown, "the health shows whether the directory has a leader")
     })
 }
 
