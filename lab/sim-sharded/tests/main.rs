@@ -98,6 +98,7 @@ histories! {
     forced_range_does_not_serve_the_keys_of_a_split_that_it_missed,
     forced_range_takes_back_the_keys_of_a_lost_half,
     loss_within_a_split_forces_both_halves,
+    forced_range_applies_a_split_that_was_overwritten,
     the_most_complete_replica_is_forced,
     replica_that_missed_a_move_is_forced,
     keys_without_a_replica_are_reported_as_lost,

@@ -205,3 +205,11 @@ mutants:
   - file: crates/shards/src/router/mod.rs
     before: age < LEADER_SILENCE
     after: age < LEADER_SILENCE || true
+
+- name: proposals_of_a_split_name_one_group
+  bug: A forced member applies an overwritten split, and gives its new group a second beginning
+  finders: [sharded histories]
+  edits:
+  - file: crates/jangada/src/host/operations/split.rs
+    before: context.shared().new_group_id()
+    after: self.new_groups.first().copied().unwrap_or_else(|| context.shared().new_group_id())

@@ -454,7 +454,7 @@ fn a_removal_before_the_joint_configuration_has_arrived_completes_only_a_move_th
         let moving = groups.set_hosts(group, &hosts);
         bench.await_joining(&groups, group);
         bench.send(group, 1, PeerMessage::Host(HostMessage::Removed));
-        let in_doubt = GroupError::InDoubt { group, new_group: None };
+        let in_doubt = GroupError::InDoubt(group);
         assert_eq!(bench.finish(moving), if is_leaving { Ok(()) } else { Err(in_doubt) });
     }
 }

@@ -183,8 +183,8 @@ impl<S: Replicated> Groups<S> {
     ///
     /// # Errors
     /// [`GroupError::ChangingHosts`] or [`GroupError::Splitting`] if the group is being moved or
-    /// split. After [`GroupError::InDoubt`], which names the new group, a repeated call may split
-    /// the group a second time, so read the group's state first.
+    /// split. After [`GroupError::InDoubt`], a repeated call may split the group a second time, so
+    /// read the group's state first.
     pub fn split(
         &self,
         id: GroupId,

@@ -250,7 +250,7 @@ fn ids_statuses_and_errors_reach_another_process_with_their_meaning() {
 
     let cluster = LocalCluster::start(1, |_| Stock::default()).unwrap();
     let handle = &cluster.handles()[0];
-    let split = GroupError::InDoubt { group: GroupId(1), new_group: Some(GroupId(2)) };
+    let split = GroupError::InDoubt(GroupId(1));
     let errors = (ProposeError::InDoubt, SessionError::Unavailable(ProposeError::InDoubt), split);
     let sent = (errors, NodeId(7), handle.open_session().wait(), handle.status(), handle.members());
     let received = serde_json::from_str(&serde_json::to_string(&sent).unwrap()).unwrap();

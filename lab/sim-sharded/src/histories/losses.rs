@@ -5,6 +5,7 @@ use std::io::Cursor;
 use jangada::{GroupId, NodeId};
 use jangada_shards::driver::RangeCommand;
 use jangada_shards::{Client, Span};
+use jangada_sim::world::topology::Topology;
 
 use super::{A, B, C, D, E, F, LEFT_KEY, RIGHT_KEY, SECOND_US, SPLIT_KEY, Script, run_with};
 use crate::application::{Operation, Request};
@@ -82,6 +83,29 @@ pub fn loss_within_a_split_forces_both_halves() -> Result<(), String> {
         world.run_until("both halves are forced", &|world| {
             world.journal.count_of("ranges forced") == 2
         })
+    })
+}
+
+/// The last replica of a range has the first proposal of a split, which the others have replaced by
+/// the second. Once it is forced, it makes a half of its own, and the surviving half keeps the keys.
+pub fn forced_range_applies_a_split_that_was_overwritten() -> Result<(), String> {
+    run(&|world, old| {
+        let last = |world: &World| world.servers[A].status(old).map(|status| status.last);
+        let before = last(world);
+        let [left, right] = Span::sides_of(&key(SPLIT_KEY).into()).map(RangeCommand::Narrow);
+        let split = world.servers[B].running().groups.split(old, left, right);
+        let split = world.begin(B, split);
+        world.run_until("the split is in the log", &|world| last(world) > before)?;
+        world.partition(&Topology::Sides(vec![A]));
+        world.run_for(SECOND_US / 10)?;
+        world.keep_down(A);
+        world.heal();
+        let new = world.wait("the split", &split)?.expect("a split outlasts its leader");
+        world.perform(B, |groups| groups.set_hosts(new, &[B, D, E]))?;
+        world.recover_without(&[B, C]);
+        world.run_until("the hosts are removed", &|world| !world.is_departing)?;
+        let is_twice = world.journal.count_of("splits") == 2;
+        world.expect(is_twice, "each proposal has its own half")
     })
 }
 

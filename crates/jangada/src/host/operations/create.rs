@@ -95,7 +95,7 @@ impl GroupOperation for Create {
                 Phase::Deleting(delete, error) => {
                     return Poll::Ready(Err(match ready!(delete.poll(context)) {
                         Ok(()) => error.clone(),
-                        Err(_) => GroupError::InDoubt { group, new_group: None },
+                        Err(_) => GroupError::InDoubt(group),
                     }));
                 }
             };

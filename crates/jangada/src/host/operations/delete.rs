@@ -30,7 +30,7 @@ impl GroupOperation for Delete {
     }
 
     fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<()> {
-        let in_doubt = GroupError::InDoubt { group: self.group(), new_group: None };
+        let in_doubt = GroupError::InDoubt(self.group());
         let status = match ready!(self.observer.status(context)) {
             Ok(status) => status,
             Err(GroupError::Deleted(_)) => return Poll::Ready(Ok(())),

@@ -105,16 +105,10 @@ pub enum GroupError {
     Splitting(GroupId),
     /// The outcome is unknown, because the leader was lost or this host's member has stopped.
     #[error(
-        "the operation on group {group} was begun and may still take effect{}; check the status \
-         once the group has a leader",
-        new_group.map(|id| format!(", which would create group {id}")).unwrap_or_default()
+        "the operation on group {0} was begun and may still take effect; check the status once \
+         the group has a leader"
     )]
-    InDoubt {
-        /// The group.
-        group: GroupId,
-        /// For a split: the group that it creates if it takes effect.
-        new_group: Option<GroupId>,
-    },
+    InDoubt(GroupId),
     /// Leadership was to move to a host that has no vote in the group.
     #[error("host {host} has no vote in group {group}; nothing was changed, name one of its hosts")]
     NotVoter {
@@ -192,7 +186,7 @@ impl GroupError {
     /// Whether the call may have taken effect, or may yet do so.
     #[must_use]
     pub fn is_in_doubt(&self) -> bool {
-        matches!(self, Self::InDoubt { .. } | Self::Stopped)
+        matches!(self, Self::InDoubt(_) | Self::Stopped)
     }
 }
 

@@ -79,7 +79,7 @@ impl GroupOperation for Force {
             return match serves {
                 true => Poll::Ready(Ok(())),
                 false if waited_us < request_wait_us(context) => Poll::Pending,
-                false => Poll::Ready(Err(GroupError::InDoubt { group, new_group: None })),
+                false => Poll::Ready(Err(GroupError::InDoubt(group))),
             };
         }
         if status.configuration.voters.is_empty() {

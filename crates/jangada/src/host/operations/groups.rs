@@ -194,7 +194,7 @@ impl Operations {
         if commands.left.len().max(commands.right.len()) > SPLIT_COMMAND_BYTES_MAX {
             return ResponseFuture::ready(Err(GroupError::Command(ProposeError::TooLarge)));
         }
-        self.submit(Ok(Split::new(id, self.host.new_group_id(), commands)))
+        self.submit(Ok(Split::new(id, commands)))
     }
 
     /// Passes an operation to the event thread of its group, unless its arguments were invalid.

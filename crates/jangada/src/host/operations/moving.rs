@@ -100,9 +100,7 @@ impl GroupOperation for Move {
             // one, so the operation has succeeded either way.
             Err(GroupError::NotHere(_)) if is_leaving && self.is_begun() => Ok(()),
             Err(error @ (GroupError::Replaced(_) | GroupError::Deleted(_))) => Err(error),
-            Err(_) if self.is_begun() => {
-                Err(GroupError::InDoubt { group: self.group(), new_group: None })
-            }
+            Err(_) if self.is_begun() => Err(GroupError::InDoubt(self.group())),
             Err(error) => Err(error),
         })
     }

@@ -5,6 +5,10 @@
 //! group's last change, and takes effect only if the group has not changed since. A split is itself
 //! such a change, so at most one of the proposals takes effect.
 //!
+//! Each proposal also names a new group of its own. A member that is forced to continue alone
+//! applies its whole log, perhaps with a proposal that the others had overwritten. If that named the
+//! same group as the proposal which took effect, the group would have two different beginnings.
+//!
 //! The caller has chosen the two commands for the state that it saw, and they may be wrong after
 //! another split. For example, two callers split the keys `a` to `z`, one at `m` and one at `t`. If
 //! the split at `m` comes first, the group no longer holds `t`. So the second operation fails
@@ -30,7 +34,8 @@ pub(super) struct SplitCommands {
 /// The operation `split`.
 pub(super) struct Split {
     observer: Observer,
-    new_group: GroupId,
+    /// The new groups of the proposals so far.
+    new_groups: Vec<GroupId>,
     commands: SplitCommands,
     proposals: Proposals,
     /// The index of the group's last split when the operation began; 0 if there was none.
@@ -45,22 +50,25 @@ enum Phase {
     /// The member on this host has not applied the split yet. The value is the basis of the last
     /// proposal, if there was one.
     Proposing(Option<Index>),
-    /// The old group's member waits for the new group.
-    Copying,
+    /// The old group's member waits for this new group.
+    Copying(GroupId),
     /// The old group serves again. The operation now looks at the new group's member.
-    Established,
+    Established(GroupId),
 }
 
 impl GroupOperation for Split {
     type Output = GroupId;
 
     fn group(&self) -> GroupId {
-        if self.phase == Phase::Established { self.new_group } else { self.observer.group }
+        match self.phase {
+            Phase::Established(new_group) => new_group,
+            _ => self.observer.group,
+        }
     }
 
     fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<GroupId> {
-        if self.phase == Phase::Established {
-            return self.await_new_group(context).map(|()| Ok(self.new_group));
+        if let Phase::Established(new_group) = self.phase {
+            return self.await_new_group(context, new_group).map(|()| Ok(new_group));
         }
         let status = match ready!(self.observer.status(context)) {
             Ok(status) => status,
@@ -68,13 +76,14 @@ impl GroupOperation for Split {
             Err(error) => return Poll::Ready(Err(error)),
         };
         if let Phase::Proposing(based_on) = self.phase {
-            ready!(self.propose(context, &status, based_on))?;
-            self.phase = Phase::Copying;
+            self.phase = Phase::Copying(ready!(self.propose(context, &status, based_on))?);
             self.since_us = None;
         }
         let pending = status.applied_state.pending_split();
-        if pending.is_none_or(|pending| pending.new_group != self.new_group.0) {
-            self.phase = Phase::Established;
+        if let Phase::Copying(new_group) = self.phase
+            && pending.is_none_or(|pending| pending.new_group != new_group.0)
+        {
+            self.phase = Phase::Established(new_group);
             self.since_us = None;
         } else if self.waited_us(context) >= slow_wait_us(context) {
             return Poll::Ready(Err(self.in_doubt()));
@@ -84,10 +93,10 @@ impl GroupOperation for Split {
 }
 
 impl Split {
-    pub(super) fn new(group: GroupId, new_group: GroupId, commands: SplitCommands) -> Split {
+    pub(super) fn new(group: GroupId, commands: SplitCommands) -> Split {
         Split {
             observer: Observer::new(group),
-            new_group,
+            new_groups: Vec::new(),
             commands,
             proposals: Proposals::default(),
             earlier_split: None,
@@ -96,22 +105,24 @@ impl Split {
         }
     }
 
-    /// Proposes the split entry whenever a proposal is due. Returns `Ok` once the split has taken
-    /// effect, and an error if the split cannot take effect or its outcome is unknown.
+    /// Proposes the split entry whenever a proposal is due. Returns the new group once the split
+    /// has taken effect, and an error if the split cannot take effect or its outcome is unknown.
     fn propose(
         &mut self,
         context: &GoalContext<'_>,
         status: &Status,
         based_on: Option<Index>,
-    ) -> Outcome<()> {
+    ) -> Outcome<GroupId> {
         let group = self.observer.group;
         let applied = &status.applied_state;
         if context.lacks_snapshots() {
             return Poll::Ready(Err(GroupError::NoSnapshots(group)));
         }
         let last = applied.last_split();
-        if last.as_ref().is_some_and(|last| last.new_group == self.new_group.0) {
-            return Poll::Ready(Ok(()));
+        if let Some(new_group) = last.as_ref().map(|last| GroupId(last.new_group))
+            && self.new_groups.contains(&new_group)
+        {
+            return Poll::Ready(Ok(new_group));
         }
         let last_index = last.as_ref().map_or(Index(0), |last| last.index);
         let has_split = *self.earlier_split.get_or_insert(last_index) != last_index;
@@ -121,10 +132,10 @@ impl Split {
             // basis. Otherwise ours may have come first, unseen within one step or one snapshot,
             // and a member or tombstone of our new group proves that it did.
             let has_failed = based_on.is_none() || based_on == last.map(|last| last.based_on);
+            let created = self.new_groups.iter().find(|id| context.shared().row(**id).is_some());
             return Poll::Ready(match has_failed {
                 true => Err(GroupError::Splitting(group)),
-                false if context.shared().row(self.new_group).is_some() => Ok(()),
-                false => Err(self.in_doubt()),
+                false => created.copied().ok_or(self.in_doubt()),
             });
         }
         ready!(self.observer.catch_up(context))?;
@@ -141,7 +152,8 @@ impl Split {
             // If the basis has changed without a split, no earlier proposal can take effect any
             // more, so only the new basis must be remembered.
             let based_on = applied.changed_at();
-            let new_group = self.new_group;
+            let new_group = context.shared().new_group_id();
+            self.new_groups.push(new_group);
             let left = left.clone();
             let right = right.clone();
             let version = *version;
@@ -156,13 +168,13 @@ impl Split {
 
     /// Waits until the new group's member here has applied its command. The new group is certain to
     /// exist by now, so the split has succeeded even if this member lags, has failed or is gone.
-    fn await_new_group(&mut self, context: &GoalContext<'_>) -> Poll<()> {
-        let is_starting = match running(self.new_group, context) {
+    fn await_new_group(&mut self, context: &GoalContext<'_>, new_group: GroupId) -> Poll<()> {
+        let is_starting = match running(new_group, context) {
             Poll::Pending => true,
             Poll::Ready(Ok(Status { applied_state: applied, .. })) => {
                 let pending = applied.pending_split();
                 applied.applied.index == Index(0)
-                    || pending.is_some_and(|pending| pending.new_group == self.new_group.0)
+                    || pending.is_some_and(|pending| pending.new_group == new_group.0)
             }
             Poll::Ready(Err(_)) => context.state().is_none(),
         };
@@ -178,6 +190,6 @@ impl Split {
     }
 
     fn in_doubt(&self) -> GroupError {
-        GroupError::InDoubt { group: self.observer.group, new_group: Some(self.new_group) }
+        GroupError::InDoubt(self.observer.group)
     }
 }
