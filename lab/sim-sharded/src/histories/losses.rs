@@ -87,7 +87,8 @@ pub fn loss_within_a_split_forces_both_halves() -> Result<(), String> {
 }
 
 /// The last replica of a range has the first proposal of a split, which the others have replaced by
-/// the second. Once it is forced, it makes a half of its own, and the surviving half keeps the keys.
+/// the second. Once it is forced, it makes a half of its own, and the surviving half keeps the
+/// keys.
 pub fn forced_range_applies_a_split_that_was_overwritten() -> Result<(), String> {
     run(&|world, old| {
         let last = |world: &World| world.servers[A].status(old).map(|status| status.last);

@@ -6,8 +6,8 @@
 //! such a change, so at most one of the proposals takes effect.
 //!
 //! Each proposal also names a new group of its own. A member that is forced to continue alone
-//! applies its whole log, perhaps with a proposal that the others had overwritten. If that named the
-//! same group as the proposal which took effect, the group would have two different beginnings.
+//! applies its whole log, perhaps with a proposal that the others had overwritten. If that named
+//! the same group as the proposal which took effect, the group would have two different beginnings.
 //!
 //! The caller has chosen the two commands for the state that it saw, and they may be wrong after
 //! another split. For example, two callers split the keys `a` to `z`, one at `m` and one at `t`. If
