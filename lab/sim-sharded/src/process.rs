@@ -232,12 +232,15 @@ impl World {
         self.schedule(down_us, Event::Start(host));
     }
 
-    /// Calls a host's agent.
+    /// Calls a host's agent, if the agents run, and schedules the next call.
     pub(crate) fn tick(&mut self, host: NodeId) {
         self.schedule_on(host, TICK_US, ProcessEvent::Tick);
-        if !self.has_agents {
-            return;
+        if self.has_agents {
+            self.call_agent(host);
         }
+    }
+
+    pub(crate) fn call_agent(&mut self, host: NodeId) {
         let Process { agent, router, .. } = self.servers[host].running();
         let before = router.actions_begun();
         assert!(agent.now_or_never().is_none(), "an agent runs for as long as its host");

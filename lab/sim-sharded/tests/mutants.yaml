@@ -206,6 +206,14 @@ mutants:
     before: age < LEADER_SILENCE
     after: age < LEADER_SILENCE || true
 
+- name: health_shows_a_deposed_leader
+  bug: A host without a vote shows a leader for a directory that has none
+  finders: [sharded histories]
+  edits:
+  - file: crates/shards/src/router/hosts.rs
+    before: let is_led = has_leader(&self.root.status());
+    after: let is_led = self.root.status().leader.is_some();
+
 - name: proposals_of_a_split_name_one_group
   bug: A forced member applies an overwritten split, and gives its new group a second beginning
   finders: [sharded histories]

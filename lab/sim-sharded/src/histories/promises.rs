@@ -175,8 +175,12 @@ pub fn learner_of_a_deposed_leader_goes_with_its_group() -> Result<(), String> {
         [B, C].into_iter().for_each(|host| world.keep_down(host));
         world.run_for(5 * SECOND_US)?;
         world.expect(names_leader(world), "the learner names its former leader")?;
-        world.has_agents = true;
-        world.run_for(20 * SECOND_US)?;
+        // Only the learner's agent runs. The former leader's would delete the group as well, and
+        // its tombstone would then tell the learner.
+        for _ in 0..400 {
+            world.call_agent(D);
+            world.run_for(SECOND_US / 20)?;
+        }
         world.expect(world.has_tombstone(D, group), "no learner outlasts its group")
     })
 }
