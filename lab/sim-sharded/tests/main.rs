@@ -89,6 +89,7 @@ histories! {
     groups_are_created_and_moved_during_an_upgrade,
     completed_upgrade_outlasts_restarts,
     session_of_one_half_is_refused_by_the_other,
+    watch_shows_the_new_group_of_a_split_in_doubt,
     balancer_passes_over_a_member_that_is_still_applying,
     blocked_leader_is_visible_and_can_be_moved_away,
     learner_of_a_deposed_leader_goes_with_its_group,

@@ -6,15 +6,16 @@ use futures_util::FutureExt;
 use jangada::driver::Job;
 use jangada::{GroupError, GroupId, GroupState, HostProblem, NodeId, SessionError, Trouble};
 use jangada_raft::Raft;
-use jangada_shards::Client;
 use jangada_shards::driver::RangeCommand;
+use jangada_shards::{Client, Span};
+use jangada_sim::world::topology::Topology;
 
-use super::{A, B, C, D, E, F, LEFT_KEY, RIGHT_KEY, SECOND_US, run, run_with};
+use super::{A, B, C, D, E, F, LEFT_KEY, RIGHT_KEY, SECOND_US, SPLIT_KEY, run, run_with};
 use crate::executor::OUTSIDE;
 use crate::machine::{Command, Observed};
 use crate::model::{Existence, SHARDS};
 use crate::setup::Setup;
-use crate::store::KEYS;
+use crate::store::{KEYS, key};
 use crate::world::{Stopped, World};
 
 /// While one host is old, groups are created and moved as before, and any host can go back.
@@ -69,6 +70,36 @@ pub fn session_of_one_half_is_refused_by_the_other() -> Result<(), String> {
         })?;
         let is_refused = matches!(reply, Err(SessionError::Expired { .. }));
         world.expect(is_refused, "no session is taken for another")
+    })
+}
+
+/// A host asks for a split, and is cut off before it hears the outcome. The error cannot name the
+/// new group, so the host's watch must show it.
+pub fn watch_shows_the_new_group_of_a_split_in_doubt() -> Result<(), String> {
+    run(&|world, old| {
+        let last = |world: &World| world.servers[A].status(old).map(|status| status.last);
+        let before = last(world);
+        let [left, right] = Span::sides_of(&key(SPLIT_KEY).into()).map(RangeCommand::Narrow);
+        let groups = &world.servers[B].running().groups;
+        let (split, mut watch) = (groups.split(old, left, right), groups.watch());
+        let split = world.begin(B, split);
+        let shown = world.begin(B, async move {
+            loop {
+                if let Some(new) = watch.changed().await?.iter().find(|group| group.id != old) {
+                    return Some(new.id);
+                }
+            }
+        });
+        world.run_until("the split is in the log", &|world| last(world) > before)?;
+        world.partition(&Topology::Sides(vec![B]));
+        let outcome = world.wait("the split", &split)?;
+        world.expect(outcome == Err(GroupError::InDoubt(old)), "the split is in doubt")?;
+        world.heal();
+        let shown = world.wait("the watch", &shown)?;
+        let made = world.servers[A].status(old).and_then(|status| {
+            status.applied_state.last_split().map(|split| GroupId(split.new_group))
+        });
+        world.expect(made.is_some() && shown == made, "the watch shows the new group")
     })
 }
 
