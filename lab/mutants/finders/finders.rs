@@ -197,6 +197,8 @@ fn sharded_histories(states: &mut u64) -> Option<String> {
         sharded::learner_of_a_deposed_leader_goes_with_its_group,
         sharded::forced_range_applies_a_split_that_was_overwritten,
         sharded::host_without_a_vote_shows_that_the_directory_has_no_leader,
+        sharded::replica_that_missed_a_move_is_forced,
+        sharded::learner_of_a_deposed_leader_is_forced,
     ];
     histories.into_iter().find_map(|history| {
         *states += 1;

@@ -102,6 +102,7 @@ histories! {
     forced_range_applies_a_split_that_was_overwritten,
     the_most_complete_replica_is_forced,
     replica_that_missed_a_move_is_forced,
+    learner_of_a_deposed_leader_is_forced,
     keys_without_a_replica_are_reported_as_lost,
     ranges_are_forced_and_backed_up_without_the_directory,
 }

@@ -221,3 +221,19 @@ mutants:
   - file: crates/jangada/src/host/operations/split.rs
     before: context.shared().new_group_id()
     after: self.new_groups.first().copied().unwrap_or_else(|| context.shared().new_group_id())
+
+- name: running_hosts_block_a_planned_force
+  bug: A replica that has missed a move is never forced, because the hosts that it knows still run
+  finders: [sharded histories]
+  edits:
+  - file: crates/jangada/src/host/operations/force.rs
+    before: (false, Some(first.clone()))
+    after: (are_enough_hosts_up(context, &status), Some(first.clone()))
+
+- name: named_leader_blocks_a_force
+  bug: A learner that still names its deposed leader is never forced
+  finders: [sharded histories]
+  edits:
+  - file: crates/jangada/src/host/operations/force.rs
+    before: own_us <= silence_us
+    after: own_us <= silence_us || true

@@ -81,6 +81,12 @@ impl GoalContext<'_> {
         Some(&*self.slot()?.running()?.handle)
     }
 
+    /// For how long the member has heard from no leader, in microseconds. The member's status may
+    /// not show that, because the fast path for heartbeats publishes none.
+    pub(crate) fn leader_silence_us(&self) -> Option<u64> {
+        Some(self.now_us().saturating_sub(self.slot()?.leader_seen_us))
+    }
+
     /// Whether the member runs, with a state machine that supports no snapshots.
     pub(crate) fn lacks_snapshots(&self) -> bool {
         self.slot()

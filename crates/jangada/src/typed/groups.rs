@@ -236,8 +236,9 @@ impl<S: Replicated> Groups<S> {
     /// serves. With `first`, you can keep it from serving until you have checked that.
     ///
     /// # Errors
-    /// [`GroupError::HasQuorum`] if the group has a leader, or if its *other* running hosts are a
-    /// majority. A running host may have left the group without this member's knowledge.
+    /// [`GroupError::HasQuorum`] if this member leads, or hears from a leader. Running hosts do not
+    /// count, because they may have left the group without this member's knowledge. So **you must
+    /// have made sure that the remaining members cannot elect a leader**.
     /// [`GroupError::Command`] unless `first` has version 1 and at most 16 KiB.
     pub fn force_single_member_with(
         &self,

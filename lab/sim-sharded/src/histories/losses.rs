@@ -3,6 +3,7 @@
 use std::io::Cursor;
 
 use jangada::{GroupId, NodeId};
+use jangada_raft::Raft;
 use jangada_shards::driver::RangeCommand;
 use jangada_shards::{Client, Span};
 use jangada_sim::world::topology::Topology;
@@ -124,16 +125,39 @@ pub fn the_most_complete_replica_is_forced() -> Result<(), String> {
     })
 }
 
-/// The last replica of a range has missed a move. It counts on a host that runs, but has left the
-/// range, so the hosts that it knows seem to be a majority.
+/// The last replica of a range has missed a move. It counts on two hosts that run, but have left
+/// the range, so the hosts that it knows seem to be a majority even without its own.
 pub fn replica_that_missed_a_move_is_forced() -> Result<(), String> {
     run(&|world, range| {
-        world.perform(A, |groups| groups.set_hosts(range, &[A, B, D]))?;
-        world.perform(A, |groups| groups.transfer_leadership(range, B))?;
+        world.perform(A, |groups| groups.set_hosts(range, &[A, D, E]))?;
+        world.perform(A, |groups| groups.transfer_leadership(range, D))?;
         world.keep_down(A);
+        world.perform(D, |groups| groups.set_hosts(range, &[A, B, D]))?;
+        world.perform(D, |groups| groups.transfer_leadership(range, B))?;
         world.perform(B, |groups| groups.set_hosts(range, &[A, B, C]))?;
-        world.run_until("the host has left the range", &|world| world.has_tombstone(D, range))?;
+        world.run_until("the hosts have left the range", &|world| {
+            world.has_tombstone(D, range) && world.has_tombstone(E, range)
+        })?;
         world.recover_without(&[B, C]);
+        world.run_until("the range is forced", &|world| world.checker.is_suspended(range))
+    })
+}
+
+/// A range loses its majority during a move, and its leader steps down. A learner has the whole log
+/// and is chosen, although it still names that leader.
+pub fn learner_of_a_deposed_leader_is_forced() -> Result<(), String> {
+    run(&|world, range| {
+        // No learner is promoted before both have caught up.
+        world.servers[F].paused_until_us = world.now_us() + 3 * SECOND_US;
+        drop(world.servers[A].running().groups.set_hosts(range, &[A, D, F]));
+        let last = |world: &World, host| world.servers[host].status(range).map(|own| own.last);
+        let has_caught_up = |world: &World| last(world, D) == last(world, A);
+        world.run_until("the learner has caught up", &has_caught_up)?;
+        world.lose(&[B, C, F]);
+        world.run_until("the leader has stepped down", &|world| !world.leads(A, range))?;
+        let names_leader = world.raft(D, range, Raft::leader).flatten().is_some();
+        world.expect(names_leader && has_caught_up(world), "the learner names its leader")?;
+        world.recover();
         world.run_until("the range is forced", &|world| world.checker.is_suspended(range))
     })
 }

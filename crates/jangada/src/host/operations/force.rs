@@ -8,27 +8,29 @@
 
 use std::task::{Poll, ready};
 
-use jangada_raft::Configuration;
+use jangada_raft::{Configuration, RoleKind};
 
 use super::hosts::{GRACE_PERIOD_US, ProblemTimer, is_majority_up};
 use super::moving::hosts_of;
 use super::observer::{request_wait_us, running};
 use super::{GroupError, GroupOperation, Outcome};
 use crate::host::goal::GoalContext;
-use crate::host::shared::HostRow;
 use crate::member::{GroupId, Status};
 
-/// The minimum number of election timeouts for which the operation watches the group. A leader
-/// without a quorum steps down within two timeouts, and a follower gives up its leader within two.
-const WATCHED_TIMEOUTS: u64 = 3;
+/// Within this many election timeouts, a leader without a quorum steps down, and a voter gives up a
+/// silent leader.
+const SILENT_TIMEOUTS: u64 = 2;
+
+/// The minimum number of election timeouts for which the operation watches the group.
+const WATCHED_TIMEOUTS: u64 = SILENT_TIMEOUTS + 1;
 
 /// How much the caller knows of the group.
 pub(super) enum Caller {
     /// It knows only this member, so a majority of running hosts is taken for a quorum.
     Operator,
-    /// It has examined all remaining members, and found that they cannot elect a leader. For
-    /// example, this member has missed a move, and counts on a host that has left the group since.
-    /// Only a majority without this host is refused then, because it could begin a second history.
+    /// It has examined all remaining members, and found that they cannot elect a leader. So
+    /// running hosts prove nothing: if this member has missed a move, any or all of the hosts that
+    /// it knows may have left the group. Only a leader shows that the caller is wrong.
     /// The forced member applies `first` before any new command.
     Coordinator { first: Vec<u8> },
 }
@@ -89,13 +91,11 @@ impl GroupOperation for Force {
 
         let timeouts_us = context.options().election_timeout_us.saturating_mul(WATCHED_TIMEOUTS);
         let watch_us = timeouts_us.max(GRACE_PERIOD_US);
-        let mut rows = context.shared().hosts();
-        let mut first = None;
-        if let Caller::Coordinator { first: command } = &self.caller {
-            rows.retain(|row| row.id != context.shared().host_id());
-            first = Some(command.clone());
-        }
-        let has_quorum = has_quorum(&rows, &status);
+        let (could_elect, first) = match &self.caller {
+            Caller::Operator => (are_enough_hosts_up(context, &status), None),
+            Caller::Coordinator { first } => (false, Some(first.clone())),
+        };
+        let has_quorum = could_elect || has_leader(context, &status);
         if has_quorum && waited_us >= watch_us {
             return Poll::Ready(Err(GroupError::HasQuorum(group)));
         }
@@ -108,9 +108,18 @@ impl GroupOperation for Force {
     }
 }
 
-/// Whether the group has a leader, or enough of these hosts are up to elect one.
-fn has_quorum(rows: &[HostRow], status: &Status) -> bool {
+/// Whether the member leads, or hears from a leader. It is not enough that it names one, because a
+/// learner never campaigns, and so names the leader of its term for ever.
+fn has_leader(context: &GoalContext<'_>, status: &Status) -> bool {
+    let silence_us = context.options().election_timeout_us.saturating_mul(SILENT_TIMEOUTS);
+    let is_heard = context.leader_silence_us().is_some_and(|own_us| own_us <= silence_us);
+    status.soft_state.role == RoleKind::Leader || status.soft_state.leader.is_some() && is_heard
+}
+
+/// Whether the hosts that are up could elect a leader, if they all still had their members.
+fn are_enough_hosts_up(context: &GoalContext<'_>, status: &Status) -> bool {
     let Configuration { voters, outgoing, .. } = &*status.configuration;
-    let is_up = |voters: &Vec<_>| voters.is_empty() || is_majority_up(rows, &hosts_of(voters));
-    status.soft_state.leader.is_some() || (is_up(voters) && is_up(outgoing))
+    let rows = context.shared().hosts();
+    let is_up = |voters: &Vec<_>| voters.is_empty() || is_majority_up(&rows, &hosts_of(voters));
+    is_up(voters) && is_up(outgoing)
 }
