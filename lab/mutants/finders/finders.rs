@@ -199,6 +199,7 @@ fn sharded_histories(states: &mut u64) -> Option<String> {
         sharded::host_without_a_vote_shows_that_the_directory_has_no_leader,
         sharded::replica_that_missed_a_move_is_forced,
         sharded::learner_of_a_deposed_leader_is_forced,
+        sharded::range_with_a_leader_is_not_forced,
     ];
     histories.into_iter().find_map(|history| {
         *states += 1;

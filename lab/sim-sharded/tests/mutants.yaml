@@ -237,3 +237,11 @@ mutants:
   - file: crates/jangada/src/host/operations/force.rs
     before: own_us <= silence_us
     after: own_us <= silence_us || true
+
+- name: follower_of_a_live_leader_is_forced
+  bug: A planned force gives a group a second leader, although the member hears from the first
+  finders: [sharded histories]
+  edits:
+  - file: crates/jangada/src/host/operations/force.rs
+    before: status.soft_state.leader.is_some() && is_heard
+    after: status.soft_state.leader.is_some() && is_heard && false

@@ -2,7 +2,7 @@
 
 use std::io::Cursor;
 
-use jangada::{GroupId, NodeId};
+use jangada::{GroupError, GroupId, NodeId};
 use jangada_raft::Raft;
 use jangada_shards::driver::RangeCommand;
 use jangada_shards::{Client, Span};
@@ -147,18 +147,39 @@ pub fn replica_that_missed_a_move_is_forced() -> Result<(), String> {
 /// and is chosen, although it still names that leader.
 pub fn learner_of_a_deposed_leader_is_forced() -> Result<(), String> {
     run(&|world, range| {
-        // No learner is promoted before both have caught up.
-        world.servers[F].paused_until_us = world.now_us() + 3 * SECOND_US;
         drop(world.servers[A].running().groups.set_hosts(range, &[A, D, F]));
         let last = |world: &World, host| world.servers[host].status(range).map(|own| own.last);
-        let has_caught_up = |world: &World| last(world, D) == last(world, A);
-        world.run_until("the learner has caught up", &has_caught_up)?;
-        world.lose(&[B, C, F]);
-        world.run_until("the leader has stepped down", &|world| !world.leads(A, range))?;
-        let names_leader = world.raft(D, range, Raft::leader).flatten().is_some();
-        world.expect(names_leader && has_caught_up(world), "the learner names its leader")?;
+        let has_caught_up = |world: &World, host| last(world, host) == last(world, A);
+        world.run_until("one learner has caught up", &|world| {
+            has_caught_up(world, D) || has_caught_up(world, F)
+        })?;
+        // The leader promotes no learner while another one has answered lately, but lags.
+        let (learner, lagging) = if has_caught_up(world, D) { (D, F) } else { (F, D) };
+        world.keep_down(lagging);
+        world.lose(&[B, C]);
+        // A voter would have given up its leader by then.
+        world.run_for(10 * SECOND_US)?;
+        let names_leader = world.raft(learner, range, Raft::leader).flatten().is_some();
+        world
+            .expect(names_leader && !world.leads(A, range), "the learner names a former leader")?;
         world.recover();
-        world.run_until("the range is forced", &|world| world.checker.is_suspended(range))
+        world.run_until("the range is forced", &|world| world.checker.is_suspended(range))?;
+        world.run_until("the learner leads", &|world| world.leads(learner, range))
+    })
+}
+
+/// A program errs, and forces a range that has a leader. The range is idle, so that its members
+/// exchange only heartbeats.
+pub fn range_with_a_leader_is_not_forced() -> Result<(), String> {
+    super::run(&|world, range| {
+        world.run_for(10 * SECOND_US)?;
+        for host in [A, B] {
+            let groups = &world.servers[host].running().groups;
+            let force = groups.force_single_member_with(range, RangeCommand::Suspend);
+            let is_refused = world.complete(host, force)? == Err(GroupError::HasQuorum(range));
+            world.expect(is_refused, "neither a leader nor its follower is forced")?;
+        }
+        world.write(range, LEFT_KEY)
     })
 }
 
