@@ -139,6 +139,8 @@ pub(crate) struct Route {
     pub(crate) shard: ShardId,
     pub(crate) group: GroupId,
     pub(crate) span: Span,
+    /// At most the range's [`Header::times_forced`].
+    pub(crate) times_forced: u32,
     /// The leader comes first.
     pub(crate) hosts: Vec<Contact>,
 }

@@ -41,6 +41,9 @@ pub struct Header {
     /// Whether the range was forced, and waits to learn which of its keys are still its own.
     #[serde(default)]
     pub is_suspended: bool,
+    /// How often the range was forced. Each time, it may have forgotten commands that it applied.
+    #[serde(default)]
+    pub times_forced: u32,
 }
 
 impl Header {
@@ -176,7 +179,10 @@ fn apply<S: Shard>(
             }
         }
         (RangeCommand::Narrow(kept), Some(own)) => narrow(own, &kept)?,
-        (RangeCommand::Suspend, Some(own)) => own.is_suspended = true,
+        (RangeCommand::Suspend, Some(own)) => {
+            own.is_suspended = true;
+            own.times_forced = own.times_forced.saturating_add(1);
+        }
         (RangeCommand::Resume(kept), Some(own)) => {
             if !own.is_sealed && std::mem::take(&mut own.is_suspended) {
                 narrow(own, &kept)?;

@@ -200,6 +200,7 @@ fn sharded_histories(states: &mut u64) -> Option<String> {
         sharded::replica_that_missed_a_move_is_forced,
         sharded::learner_of_a_deposed_leader_is_forced,
         sharded::range_with_a_leader_is_not_forced,
+        sharded::command_that_a_forced_range_has_forgotten_stays_in_doubt,
     ];
     histories.into_iter().find_map(|history| {
         *states += 1;

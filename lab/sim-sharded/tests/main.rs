@@ -104,6 +104,7 @@ histories! {
     replica_that_missed_a_move_is_forced,
     learner_of_a_deposed_leader_is_forced,
     range_with_a_leader_is_not_forced,
+    command_that_a_forced_range_has_forgotten_stays_in_doubt,
     keys_without_a_replica_are_reported_as_lost,
     ranges_are_forced_and_backed_up_without_the_directory,
 }

@@ -152,8 +152,8 @@ mutants:
   prints: unsplit state
   edits:
   - file: crates/shards/src/range.rs
-    before: own.is_suspended = true,
-    after: own.is_suspended = false,
+    before: own.is_suspended = true;
+    after: own.is_suspended = false;
 
 - name: forced_range_resumes_with_all_its_keys
   bug: A forced range resumes with the keys of a later range that has outlasted the loss
@@ -245,3 +245,12 @@ mutants:
   - file: crates/jangada/src/host/operations/force.rs
     before: status.soft_state.leader.is_some() && is_heard
     after: status.soft_state.leader.is_some() && is_heard && false
+
+- name: forced_range_clears_a_doubt
+  bug: A forced range refuses a command that it has forgotten, and its other half applies that again
+  finders: [sharded histories]
+  prints: is applied again
+  edits:
+  - file: crates/shards/src/client/ranges.rs
+    before: now.times_forced > times_forced
+    after: now.times_forced > times_forced && false

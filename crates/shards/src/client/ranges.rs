@@ -12,6 +12,9 @@
 //!                                     or "not my key", which is now stored for serial 3
 //! to B, session 8, serial 1: x += 1   a late copy of the first attempt gets that refusal too
 //! ```
+//!
+//! If A is forced meanwhile, it may be back at a state from before the command, while B has the
+//! command's effect. Its refusal then proves nothing, and the call ends in doubt.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -90,7 +93,7 @@ impl Routes {
         range: &Known,
         command: &Command,
     ) -> Result<Served, Error> {
-        let group = range.route().group;
+        let Route { group, times_forced, .. } = *range.route();
         let mut session = lock(&range.idle).pop();
         if session.is_none() {
             let (opened, _) = self.ask(attempts, range, Call::OpenSession(group)).await;
@@ -111,6 +114,9 @@ impl Routes {
                     lock(&range.idle).clear();
                     let error = Error::unavailable("the command's session has expired");
                     return Err(if is_in_doubt { error.with_doubt() } else { error });
+                }
+                Ok(Served::Refused(now)) if is_in_doubt && now.times_forced > times_forced => {
+                    return Err(Error::in_doubt("the command's range has been forced meanwhile"));
                 }
                 Ok(served) => {
                     lock(&range.idle).extend(session.map(|(id, serial)| (id, serial + 1)));
@@ -220,7 +226,10 @@ impl Routes {
         range: &Known,
         header: &Header,
     ) -> Result<(), Error> {
-        range.update(|route| route.span = route.span.intersect(&header.span));
+        range.update(|route| {
+            route.span = route.span.intersect(&header.span);
+            route.times_forced = route.times_forced.max(header.times_forced);
+        });
         if !header.is_sealed {
             let reason = match header.is_suspended {
                 true => "the key's range was forced, and serves once `force_ranges` has succeeded",
@@ -309,6 +318,7 @@ impl Routes {
         let new = || Known { route: Mutex::new(Arc::new(route.clone())), idle: Mutex::default() };
         ranges.entry(route.span.start.clone()).or_insert_with(|| Arc::new(new())).update(|own| {
             own.span = own.span.intersect(&route.span);
+            own.times_forced = own.times_forced.max(route.times_forced);
             own.hosts.clone_from(&route.hosts);
         });
         Ok(route)

@@ -325,7 +325,8 @@ impl<S: Shard> Router<S> {
         hosts.sort_unstable_by_key(|host| (*host != leader, *host));
         hosts.dedup();
         let hosts = hosts.into_iter().map(|host| self.contact(host)).collect();
-        Ok(Route { cluster: self.directory().cluster, shard, group, span: header.span, hosts })
+        let Header { span, times_forced, .. } = header;
+        Ok(Route { cluster: self.directory().cluster, shard, group, span, times_forced, hosts })
     }
 
     fn contact(&self, id: NodeId) -> Contact {

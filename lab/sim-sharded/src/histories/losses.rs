@@ -1,11 +1,12 @@
 //! Scripted runs in which hosts are lost for good, and the operator forces the ranges.
 
 use std::io::Cursor;
+use std::time::Duration;
 
 use jangada::{GroupError, GroupId, NodeId};
 use jangada_raft::Raft;
 use jangada_shards::driver::RangeCommand;
-use jangada_shards::{Client, Span};
+use jangada_shards::{Client, Error, Span};
 use jangada_sim::world::topology::Topology;
 
 use super::{A, B, C, D, E, F, LEFT_KEY, RIGHT_KEY, SECOND_US, SPLIT_KEY, Script, run_with};
@@ -66,6 +67,39 @@ pub fn forced_range_takes_back_the_keys_of_a_lost_half() -> Result<(), String> {
         let is_served = world.wait("a read", &answer)?.is_ok();
         world.expect(is_served, "a client finds its way back to the old range")?;
         write_both(world)
+    })
+}
+
+/// A command is applied, but its reply is lost. Its key goes to the new half of a split, and the
+/// old half is forced back to before the command. The client repeats the command only then.
+pub fn command_that_a_forced_range_has_forgotten_stays_in_doubt() -> Result<(), String> {
+    run(&|world, old| {
+        world.perform(A, |groups| groups.transfer_leadership(old, B))?;
+        let client = Client::on(world.runtime_beside(F, false), [B, D].map(|id| id.to_string()));
+        let client = client.with_timeout(Duration::from_secs(100));
+        world.has_agents = true;
+        let first = world.call(client.clone(), 0, world.put(RIGHT_KEY));
+        let has_session = world.wait("a write", &first)?.is_ok();
+        world.expect(has_session, "the client opens a session")?;
+        world.run_for(SECOND_US)?;
+        world.has_agents = false;
+        world.keep_down(A);
+
+        let last = |world: &World| world.servers[B].status(old).map(|status| status.last);
+        let before = last(world);
+        let second = world.call(client, 0, world.put(RIGHT_KEY));
+        world.run_until("the command is in the log", &|world| last(world) > before)?;
+        world.partition(&Topology::Sides(vec![F]));
+        let [left, right] = Span::sides_of(&key(SPLIT_KEY).into()).map(RangeCommand::Narrow);
+        let new = world.perform(B, |groups| groups.split(old, left, right))?;
+        world.perform(B, |groups| groups.set_hosts(new, &[B, D, E]))?;
+        world.recover_without(&[B, C, F]);
+        world.run_until("the range is forced", &|world| world.checker.is_suspended(old))?;
+        world.run_until("the range resumes", &|world| !world.checker.is_suspended(old))?;
+        world.heal();
+        let outcome = world.wait("the repeated write", &second)?;
+        let is_told = matches!(outcome, Err(Error::InDoubt(why)) if why.contains("been forced"));
+        world.expect(is_told, "the client learns that the force has left its command in doubt")
     })
 }
 
