@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -101,6 +101,12 @@ impl<S: Shard> LocalCluster<S> {
         address_of(&self.sockets[&id][1])
     }
 
+    /// The folder with a host's files.
+    #[must_use]
+    pub fn data_directory(&self, id: NodeId) -> PathBuf {
+        self.folder.path().join(id.to_string())
+    }
+
     /// A host, if it runs.
     #[must_use]
     pub fn host(&self, id: NodeId) -> Option<&Host<S>> {
@@ -121,7 +127,7 @@ impl<S: Shard> LocalCluster<S> {
     pub async fn start_host(&mut self, id: NodeId) -> Result<(), StartError> {
         let [for_peers, for_clients] = &self.sockets[&id];
         let all = self.sockets.iter().map(|(id, [socket, _])| (*id, address_of(socket)));
-        let peers = Config::builder(id, self.folder.path().join(id.to_string()))
+        let peers = Config::builder(id, self.data_directory(id))
             .listener(for_peers.try_clone()?)
             .snapshot_after_bytes(SNAPSHOT_AFTER_BYTES);
         let peers = match id.0 <= self.founders {

@@ -126,24 +126,29 @@ async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_continues_a_rang
 -> Result<(), Failure> {
     let mut cluster = LocalCluster::start(3, Settings::for_tests(), Counters::default).await?;
     let (last, client) = (NodeId(3), cluster.client());
-    client.create_with("a", add("x", 1)).await?;
+    client.create_with("acme", add("x", 1)).await?;
     cluster.until(|health| is_tidy(health) && health.ranges().any(|own| own.lag() == 0)).await;
     client.add_host(NodeId(4), "127.0.0.1:1").await?;
-    // Meanwhile, the hosts save their copies of the directory, which they do in each round.
+    // The last host answers this only when it has caught up with the directory.
+    let client = Client::<Counters>::new([cluster.address(last)]);
+    assert_eq!(client.list().await?, ["acme"]);
     assert_force_is_refused(&client, [1, 2], "host 1 still runs").await;
+    let routes = cluster.data_directory(last).join("routes");
+    let is_saved = |bytes: Vec<u8>| bytes.windows(4).any(|name| name == b"acme");
+    cluster.until(|_| std::fs::read(&routes).is_ok_and(is_saved)).await;
     for id in 1..=3 {
         cluster.stop_host(NodeId(id)).await;
     }
     cluster.start_host(last).await?;
     let client = Client::<Counters>::new([cluster.address(last)]);
     let problems = client.health().await?.problems.join("\n");
-    for problem in ["the directory has no leader", "host 4 does not", "of \"a\" has no leader"] {
+    for problem in ["the directory has no leader", "host 4 does not", "of \"acme\" has no leader"] {
         assert!(problems.contains(problem), "{problems}");
     }
     assert_force_is_refused(&client, [1, 2], "host 4 may have the last replica").await;
     assert_eq!(client.force_ranges(&[1, 2, 4].map(NodeId)).await?, []);
-    assert_eq!(client.propose("a", add("x", 1)).await?, 2);
-    client.backup("a", Cursor::new(Vec::new())).await?;
+    assert_eq!(client.propose("acme", add("x", 1)).await?, 2);
+    client.backup("acme", Cursor::new(Vec::new())).await?;
     Ok(())
 }
 
