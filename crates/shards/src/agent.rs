@@ -214,19 +214,15 @@ impl<S: Shard> Agent<S> {
 
     /// Takes a new copy of the directory, and does what it asks of this host.
     fn follow(&mut self, directory: Arc<Directory>) {
-        let root = self.router.root.status();
-        if directory.round >= self.router.directory().round
-            || has_leader(&root) && root.applied == root.last
-        {
-            *lock(&self.router.copy) = directory.clone();
-        }
+        let newest = self.router.newest_directory(directory.clone());
+        *lock(&self.router.copy) = newest;
         lock(&self.router.unlisted).retain(|_, Descriptor { group, header, .. }| {
             !directory.ranges.contains_key(group)
                 && !directory.is_garbage(*group, Some(header))
                 && self.router.groups.status(*group).is_ok()
         });
         self.directory = directory;
-        if root.is_leader {
+        if self.router.root.status().is_leader {
             self.plan();
         }
         let groups = self.router.groups.list();

@@ -49,6 +49,8 @@ pub struct Directory {
     pub ranges: BTreeMap<GroupId, Entry>,
     /// How many rounds the balancer has completed.
     pub round: u64,
+    /// The entry with the last change, which orders copies. Those of one round may differ.
+    pub applied: Index,
     /// Every host that has reported, until it is removed from the cluster.
     pub(crate) hosts: BTreeMap<NodeId, HostEntry>,
     pub(crate) creations: BTreeMap<ShardId, Creation>,
@@ -255,6 +257,7 @@ impl StateMachine for Directory {
     type Reply = Outcome;
 
     fn apply(&mut self, change: Change, context: &Context) -> Outcome {
+        self.applied = context.index;
         self.change(change, context).unwrap_or(Outcome::Refused)
     }
 
@@ -289,8 +292,10 @@ impl Directory {
         shard.0 <= self.last_id
     }
 
-    /// Whether both copies have the same addresses, and the same ranges on the same hosts.
-    pub(crate) fn has_routes_of(&self, other: &Directory) -> bool {
+    /// Whether both copies have the same addresses, and the same ranges on the same hosts. A host
+    /// saves its copy only if that differs in these from the last one that it has saved.
+    #[must_use]
+    pub fn has_routes_of(&self, other: &Directory) -> bool {
         let [own, others] = [self, other].map(|copy| {
             let addresses = copy.hosts.iter().map(|(id, host)| (id, &host.report.address));
             (addresses, copy.ranges.iter().map(|(group, entry)| (group, &entry.range.hosts)))

@@ -5,7 +5,7 @@ use std::any::type_name;
 
 use bytes::Bytes;
 use jangada::replica::{decode_value, encode_value};
-use jangada::{GroupId, NodeId, SessionId};
+use jangada::{GroupId, Index, NodeId, SessionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -77,8 +77,8 @@ pub(crate) enum Call {
     /// Takes the next steps of a recovery from the loss of these hosts. Succeeds once none is left.
     ForceRanges(Vec<NodeId>),
     /// Asks for what a recovery must know of the replicas on the host, and for its copy of the
-    /// directory if that is from a later round than this.
-    Inventory(Option<u64>),
+    /// directory if that has applied a later entry than this.
+    Inventory(Option<Index>),
     /// Takes these steps of a recovery on the host.
     Steps(Vec<(GroupId, Step)>),
 }

@@ -241,12 +241,16 @@ impl World {
     }
 
     pub(crate) fn call_agent(&mut self, host: NodeId) {
-        let Process { agent, router, .. } = self.servers[host].running();
-        let before = router.actions_begun();
+        let Process { agent, router, root, .. } = self.servers[host].running();
+        let (before, old) = (router.actions_begun(), router.directory());
         assert!(agent.now_or_never().is_none(), "an agent runs for as long as its host");
         self.journal.add("actions of the balancer", router.actions_begun() - before);
         let directory = router.directory();
-        if !Arc::ptr_eq(&directory, &self.servers[host].saved) {
+        if directory.applied < old.applied && root.status().leader.is_none() {
+            let seen = format!("{host} goes from {} to {}", old.applied, directory.applied);
+            self.checker.fail(None, "without a leader, a host keeps its newest directory", seen);
+        }
+        if !directory.has_routes_of(&self.servers[host].saved) {
             directory.ranges.keys().for_each(|group| self.checker.list(*group));
             self.servers[host].saved = directory;
         }

@@ -206,6 +206,15 @@ mutants:
     before: age < LEADER_SILENCE
     after: age < LEADER_SILENCE || true
 
+- name: copies_of_the_directory_are_ordered_by_round
+  bug: A host that restarts without a quorum replaces its saved routes by older ones
+  finders: [sharded world]
+  prints: keeps its newest directory
+  edits:
+  - file: crates/shards/src/router/mod.rs
+    before: own.applied >= copy.applied
+    after: own.round >= copy.round
+
 - name: health_shows_a_deposed_leader
   bug: A host without a vote shows a leader for a directory that has none
   finders: [sharded histories]

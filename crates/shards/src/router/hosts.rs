@@ -29,10 +29,9 @@ impl<S: Shard> Router<S> {
     /// Asks all hosts for their replicas. This needs no quorum of any group.
     pub(crate) async fn health(&self) -> Health {
         let is_led = has_leader(&self.root.status());
-        let own = self.root.read_at(OWN_STATE, |own, _| own.clone());
-        let copy = self.directory();
-        let own = own.await.ok().filter(|own| own.round >= copy.round);
-        let directory = own.as_ref().unwrap_or(&copy);
+        let own = self.root.read_at(OWN_STATE, |own, _| own.clone()).await;
+        let directory =
+            own.map_or_else(|_| self.directory(), |own| self.newest_directory(own.into()));
         // After a restart without a quorum, only the log knows the hosts, and not the applied
         // state.
         let members = self.root.raw().status().configuration;
@@ -44,7 +43,7 @@ impl<S: Shard> Router<S> {
         let hosts: BTreeMap<NodeId, bool> = hosts.collect();
         let surveys = join_all(hosts.keys().map(|id| self.survey(*id))).await;
         let surveys = hosts.keys().zip(surveys).filter_map(|(id, survey)| Some((*id, survey?)));
-        Health::of(directory, is_led, &hosts, &surveys.collect(), &self.settings)
+        Health::of(&directory, is_led, &hosts, &surveys.collect(), &self.settings)
     }
 
     async fn survey(&self, host: NodeId) -> Option<Survey> {

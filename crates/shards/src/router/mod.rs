@@ -126,6 +126,14 @@ impl<S: Shard> Router<S> {
         lock(&self.copy).clone()
     }
 
+    /// Chooses between the host's copy and `own`, which its member of the root group has applied.
+    /// After a restart the copy may be ahead, until that member has caught up with a leader.
+    pub(crate) fn newest_directory(&self, own: Arc<Directory>) -> Arc<Directory> {
+        let (copy, root) = (self.directory(), self.root.status());
+        let has_caught_up = has_leader(&root) && root.applied == root.last;
+        if has_caught_up || own.applied >= copy.applied { own } else { copy }
+    }
+
     /// How often this host has set out to split a range, move it or transfer its leadership.
     pub fn actions_begun(&self) -> u64 {
         self.counters.actions.load(Ordering::Relaxed)
@@ -218,7 +226,7 @@ impl<S: Shard> Router<S> {
             Call::Undrain(host) => self.undrain(host).await,
             Call::RemoveHost(host) => self.remove_host(host).await,
             Call::ForceRanges(lost) => self.force_ranges(lost).await,
-            Call::Inventory(round) => value(&self.inventory(round).await),
+            Call::Inventory(known) => value(&self.inventory(known).await),
             Call::Steps(steps) => self.take_steps(steps).await,
             Call::OpenSession(_) | Call::Propose(..) | Call::Query(..) => {
                 unreachable!("`serve` takes the calls for a range")

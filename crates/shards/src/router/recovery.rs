@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use jangada::{GroupId, GroupStatus, NodeId, ReadLevel};
+use jangada::{GroupId, GroupStatus, Index, NodeId, ReadLevel};
 
 use super::{OWN_STATE, Router, failed, value};
 use crate::directory::{Change, Directory};
@@ -86,10 +86,10 @@ impl<S: Shard> Router<S> {
         let hosts: BTreeSet<NodeId> = hosts.filter(|host| !lost.contains(host)).collect();
         // Without a quorum, this host may have missed shards and hosts for good. So the plan needs
         // the newest copy of the directory that any host has.
-        let round = (!has_quorum).then_some(directory.round);
-        let asked = hosts.into_iter().map(|host| self.inventory_of(host, round));
+        let known = (!has_quorum).then_some(directory.applied);
+        let asked = hosts.into_iter().map(|host| self.inventory_of(host, known));
         let (replicas, copies): (Vec<_>, Vec<_>) = try_join_all(asked).await?.into_iter().unzip();
-        if let Some(newest) = copies.into_iter().flatten().max_by_key(|copy| copy.round) {
+        if let Some(newest) = copies.into_iter().flatten().max_by_key(|copy| copy.applied) {
             *lock(&self.copy) = newest.into();
             return Err(Error::unavailable("the host has had an old directory; call again"));
         }
@@ -98,11 +98,11 @@ impl<S: Shard> Router<S> {
         Ok(plan)
     }
 
-    async fn inventory_of(&self, host: NodeId, round: Option<u64>) -> Result<Inventory, Error> {
+    async fn inventory_of(&self, host: NodeId, known: Option<Index>) -> Result<Inventory, Error> {
         if host == self.groups.host_id() {
-            return Ok(self.inventory(round).await);
+            return Ok(self.inventory(known).await);
         }
-        match self.ask(host, Call::Inventory(round), SURVEY_TIMEOUT).await {
+        match self.ask(host, Call::Inventory(known), SURVEY_TIMEOUT).await {
             Ok(Served::Value(inventory)) => inventory.decode(),
             Ok(_) => Err(unexpected()),
             Err(error) => Err(Error::Unavailable(format!(
@@ -113,11 +113,12 @@ impl<S: Shard> Router<S> {
         }
     }
 
-    /// The replicas on this host, and its copy of the directory if that is from after `round`.
-    pub(super) async fn inventory(&self, round: Option<u64>) -> Inventory {
+    /// The replicas on this host, and its copy of the directory if that has applied more than
+    /// `known`.
+    pub(super) async fn inventory(&self, known: Option<Index>) -> Inventory {
         let replicas = self.groups.list().into_iter().map(|status| self.examine(status));
         let copy = self.directory();
-        let is_newer = round.is_some_and(|round| copy.round > round);
+        let is_newer = known.is_some_and(|known| copy.applied > known);
         (join_all(replicas).await, is_newer.then(|| Directory::clone(&copy)))
     }
 

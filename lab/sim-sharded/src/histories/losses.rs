@@ -254,7 +254,7 @@ pub fn ranges_are_forced_and_backed_up_without_the_directory() -> Result<(), Str
         })?;
         world.keep_backup(0, &applied, bytes);
         let copy = world.servers[F].running().router.directory();
-        world.expect(copy.round >= newest.round, "the plan rests on the newest directory")?;
+        world.expect(copy.applied >= newest.applied, "the plan rests on the newest directory")?;
         world.expect(lost.is_empty() && world.model.applied(0) == applied, "nothing is lost")
     })
 }
