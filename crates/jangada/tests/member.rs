@@ -1,13 +1,13 @@
 //! A single member, which the test drives.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use jangada::driver::{
     AppliedState, Event, Log, LogBatch, Member, MemberMetadata, MemberStart, MemoryLog, Now,
     PeerRejection, ReadBatch, RecoveryReport,
 };
-use jangada::entry::Entry;
+use jangada::entry::{Entry, EntryBuilder, EntryType, encode_configuration};
 use jangada::net::{ForwardRefusal, PeerMessage};
 use jangada::raft::{
     AppendOutcome, AppendResponse, HardState, HeartbeatResponse, Index, LogId, LogIdRange, Message,
@@ -183,18 +183,8 @@ fn a_restart_replays_the_log_once_the_commit_index_is_known() {
         let entry = |index: u64| builder(index, &index.to_le_bytes()).stamp(at(index, 1), 0);
         (1..=last).map(entry).collect()
     };
-    let mut log = MemoryLog::default();
-    let batch = LogBatch {
-        reset: None,
-        number: jangada::raft::WriteNumber(1),
-        last: at(5, 1),
-        hard_state: HardState { term: Term(1), vote: None },
-        metadata: None,
-        after: Index(0),
-        entries: entries(5),
-    };
-    log.append(&batch).expect("in memory");
-    let mut harness = Harness::start(log, LogIdRange::of_term(at(0, 0), Term(1), Index(5)));
+    let (log, range) = log_of_term_1(entries(5));
+    let mut harness = Harness::start(log, range);
     harness.connect();
     assert!(harness.member().machine().commands.is_empty(), "nothing is known to be committed");
     harness.step([append(TWO, 1, at(5, 1), 5, 4)]);
@@ -298,19 +288,9 @@ fn a_rejected_member_shows_a_higher_boot_count_only_once_it_is_durably_marked() 
 /// meantime.
 #[test]
 fn a_lost_connection_does_not_multiply_log_reads() {
-    let mut log = MemoryLog::default();
-    let entries: Vec<Entry> = (1..=5).map(|i| builder(i, b"old").stamp(at(i, 1), 0)).collect();
-    let batch = LogBatch {
-        reset: None,
-        number: jangada::raft::WriteNumber(1),
-        last: at(5, 1),
-        hard_state: HardState { term: Term(1), vote: None },
-        metadata: None,
-        after: Index(0),
-        entries,
-    };
-    log.append(&batch).expect("in memory");
-    let mut harness = Harness::start(log, LogIdRange::of_term(at(0, 0), Term(1), Index(5)));
+    let entries = (1..=5).map(|i| builder(i, b"old").stamp(at(i, 1), 0)).collect();
+    let (log, range) = log_of_term_1(entries);
+    let mut harness = Harness::start(log, range);
     harness.connect();
     while harness.member().status().soft_state.role == RoleKind::Follower {
         harness.sleep();
@@ -418,4 +398,53 @@ fn a_forced_leader_ignores_a_leader_of_its_old_cluster_in_the_same_term() {
     let after = harness.member().status();
     assert_eq!((after.soft_state, after.last), (before.soft_state, before.last));
     assert_eq!(harness.observed, []);
+}
+
+/// The last copy of a state may be on a member that was about to be removed. Once it is forced, it
+/// applies its removal before the entry that takes it back, and may pause or restart in between.
+#[test]
+fn a_forced_member_outlasts_the_removal_in_its_log() {
+    let others = Configuration::of_voters([TWO, THREE]);
+    let forced = Configuration { forced: true, ..Configuration::of_voters([SELF]) };
+    let configurations = vec![(Index(1), others.clone()), (Index(2), forced)];
+    let entries = configurations.iter().map(|(index, configuration)| {
+        let mut buffer = EntryBuilder::buffer(0);
+        buffer.extend_from_slice(&encode_configuration(configuration));
+        let entry = EntryBuilder::new(buffer, EntryType::Configuration, 1, 0, Default::default());
+        entry.stamp(at(index.0, 1), 0)
+    });
+    let entries: Vec<Entry> = entries.collect();
+    let start = |record, cold_from| {
+        let (log, range) = log_of_term_1(entries.clone());
+        let cold_from = Arc::new(Mutex::new(cold_from));
+        let machine = Journal { record, cold_from, ..Journal::default() };
+        let mut harness = Harness::start_changed(log, range, machine, |start| {
+            start.configuration = Configuration { learners: vec![SELF], ..others.clone() };
+            start.configurations.clone_from(&configurations);
+        });
+        while harness.now_us < 10 * Options::default().election_timeout_us {
+            harness.sleep();
+            assert_eq!(harness.observed, []);
+        }
+        harness.member().status().applied_state
+    };
+    let paused = start(None, Some(Index(2)));
+    assert_eq!(paused.membership.removed().last(), Some(&SELF));
+    let restarted = start(Some(paused.encode()), None);
+    assert_eq!(restarted.applied.term, Term(2), "it leads, and has applied its whole log");
+}
+
+fn log_of_term_1(entries: Vec<Entry>) -> (MemoryLog, LogIdRange) {
+    let (mut log, last) = (MemoryLog::default(), at(entries.len() as u64, 1));
+    let batch = LogBatch {
+        reset: None,
+        number: jangada::raft::WriteNumber(1),
+        last,
+        hard_state: HardState { term: Term(1), vote: None },
+        metadata: None,
+        after: Index(0),
+        entries,
+    };
+    log.append(&batch).expect("in memory");
+    (log, LogIdRange::of_term(at(0, 0), Term(1), last.index))
 }

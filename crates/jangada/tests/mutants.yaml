@@ -252,3 +252,12 @@ mutants:
   - file: crates/jangada/src/member/priority.rs
     before: is_free && *priority > 0
     after: is_free && *priority == u32::MAX
+
+- name: forced_member_stops_at_its_old_removal
+  bug: A forced member applies an earlier removal of itself, and goes with the last copy
+  find: cargo test --workspace --test node a_forced_member_outlasts
+  prints: Stopped(Removed
+  edits:
+  - file: crates/jangada/src/member/membership.rs
+    before: "&& newest.is_member(id)"
+    after: "&& newest.is_member(id) && false"

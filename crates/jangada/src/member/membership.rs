@@ -5,7 +5,7 @@
 //! 1. A change is complete when its entry is committed and applied.
 //! 2. The membership in the applied state is that of the last applied configuration entry.
 //! 3. A member stops only when its removal is certain: a committed entry says so, or a peer that
-//!    has applied one.
+//!    has applied one. A later entry of its log may take that back (see [`is_removed`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use jangada_raft::{
 use super::admin::AdminCaller;
 use super::{Effect, Member, Options, PeerRejection, Peers, StopReason};
 use crate::machine::StateMachine;
-use crate::machine::applied_state::{Membership, members_of};
+use crate::machine::applied_state::{AppliedState, Membership, members_of};
 
 /// For how many election timeouts a removed member stays connected, so that it can learn of its
 /// removal. The leader sends it entries for two quorum checks at most, and the last need time to
@@ -95,6 +95,18 @@ fn is_done(configuration: &Configuration) -> bool {
     let Configuration { voters, pending_voters, .. } = configuration;
     !configuration.is_joint()
         && (pending_voters.is_empty() || voters.iter().all(|voter| pending_voters.contains(voter)))
+}
+
+/// Whether a member has applied its removal for good. `newest` is the last configuration in its
+/// log, with the index. A member can be forced while its removal is in its log, and then applies
+/// that first. It must not stop there, because it may have the last copy of the state.
+pub(super) fn is_removed(
+    id: NodeId,
+    state: &AppliedState,
+    newest: Option<(Index, &Configuration)>,
+) -> bool {
+    state.membership.removed().contains(&id)
+        && !newest.is_some_and(|(at, newest)| state.applied.index < at && newest.is_member(id))
 }
 
 impl<M: StateMachine> Member<M> {
@@ -298,7 +310,9 @@ impl<M: StateMachine> Member<M> {
     /// Stops this member if it was removed. It first waits an election timeout, so that a leader
     /// can transfer leadership and the others receive what they still need.
     pub(super) fn stop_if_removed(&mut self) {
-        if !self.applier.state().membership.removed().contains(&self.id) {
+        let newest = self.raft.configuration_index().map(|at| (at, self.raft.configuration()));
+        if !is_removed(self.id, self.applier.state(), newest) {
+            self.members.stops_us = None;
             return;
         }
         let at = self.now.monotonic_us + self.options.election_timeout_us;

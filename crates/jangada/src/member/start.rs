@@ -17,7 +17,7 @@ use super::hosted::Hosted;
 use super::leader_calls::LeaderCalls;
 use super::lending::ApplierSlot;
 use super::log_repair::LogRepair;
-use super::membership::Members;
+use super::membership::{Members, is_removed};
 use super::options::UNLIMITED;
 use super::own_log::OwnLog;
 use super::priority::Claims;
@@ -332,7 +332,8 @@ fn check(
     if applied_state.is_deleted() {
         return Err(StartError::Deleted);
     }
-    if applied_state.membership.removed().contains(&start.id) {
+    let newest = start.configurations.last().map(|(at, newest)| (*at, newest));
+    if is_removed(start.id, applied_state, newest) {
         return Err(StartError::Removed(start.id));
     }
     let (applied, begins, ends) = (applied_state.applied, start.log.prev, start.log.last_log_id());
