@@ -1,8 +1,8 @@
 """The checks of packaging/test, which prepares the working directory and the namespaces.
 
 They stand in for systemd and a container engine: they read the released units and image, and start
-the commands with the user, variables and writable paths that those files name. tests/chart runs the
-chart.
+the commands with the user, variables and writable paths that those files name. lab/suites/chart
+runs the chart.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Tests of the helper with a real server. `tests/install.rs` runs them."""
+"""Tests of the helper with a real server. `lab/tests/install.rs` runs them."""
 
 import contextlib
 import http.client

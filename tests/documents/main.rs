@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-const FOLDERS: [&str; 6] = ["crates/", "docs/", "examples/", "lab/", "packaging/", "tests/"];
+const FOLDERS: [&str; 7] =
+    ["crates/", "docs/", "examples/", "findings/", "lab/", "packaging/", "tests/"];
 
 fn root() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
@@ -37,7 +38,7 @@ fn documents_name_files_that_exist() {
     let mut documents = files(&root.join("docs"), ".md");
     documents.push(root.join("README.md"));
     documents.extend(files(&root.join("examples"), ".md"));
-    documents.push(root.join("CONTRIBUTING.md"));
+    documents.extend(["CONTRIBUTING.md", "lab/README.md"].map(|name| root.join(name)));
     let mut missing = Vec::new();
     for document in documents {
         let text = read(&document);
@@ -206,7 +207,7 @@ fn each_published_crate_has_its_readme_licences_and_metadata() {
         }
         // Cargo leaves such a file out of the archive, which is right only for the tests that need
         // the whole repository.
-        let manifest = manifest.replace("path = \"../../tests/main.rs\"", "");
+        let manifest = manifest.replace("path = \"../tests/main.rs\"", "");
         assert!(!manifest.contains("path = \"../"), "{name}: link the file into the crate");
     }
 }

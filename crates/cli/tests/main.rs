@@ -1,5 +1,5 @@
 //! Tests of the program `jangada` that need no other program. Those in the repository's folder
-//! `tests` go much further, but need optimised code and third-party programs.
+//! `lab/tests` go much further, but need optimised code and third-party programs.
 
 mod exit_status;
 mod fronts;

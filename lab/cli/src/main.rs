@@ -1,7 +1,7 @@
 //! The `jangada-lab` binary: all commands of `jangada`, and also `sim`, `play` and `bench`.
 //!
 //! It includes the server because the benchmarks start their clusters as processes of the running
-//! program. The tests in the repository's folder `tests` run this binary too.
+//! program. The tests in `lab/tests` run this binary too.
 
 mod arguments;
 mod bench;

@@ -1,7 +1,7 @@
 //! The numbers, names and types of the fields of Kubernetes' objects.
 //!
-//! The test in `tests/kubernetes/objects` generates `schema.txt`. Each line is one message: its
-//! name, the `apiVersion/kind` under which it is stored or else `-`, and its fields. A field is
+//! The test in `lab/suites/kubernetes/objects` generates `schema.txt`. Each line is one message:
+//! its name, the `apiVersion/kind` under which it is stored or else `-`, and its fields. A field is
 //! `NUMBER:NAME:TYPE`. An empty name stands for a message whose fields belong to the outer one. The
 //! type begins with `[` for a list, `{` for a map, or `?` if its zero value means "not set".
 

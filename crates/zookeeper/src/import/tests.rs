@@ -1,5 +1,5 @@
 //! The files in `testdata` are those of a standalone ZooKeeper 3.9.6, and `tree.txt` is what its
-//! clients saw at the end. `tests/zookeeper-suites/compare/record` makes them.
+//! clients saw at the end. `lab/suites/zookeeper/compare/record` makes them.
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -1,0 +1,224 @@
+//! Scheduled backups to a directory, and clusters that start from them. `lab/suites/object-store`
+//! has those with an object store and encryption.
+
+use std::path::Path;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use jangada_etcd::proto::etcdserverpb::ResponseHeader;
+use serde_json::Value;
+
+use crate::joining::settled;
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::{run, until};
+
+const LIMIT: Duration = Duration::from_secs(300);
+
+/// The backups' folder, relative to the cluster's.
+const FOLDER: &str = "backups";
+
+fn scheduled(plan: Plan) -> Plan {
+    let plan = plan.flag("backup-url", FOLDER).flag("backup-interval", "1s");
+    plan.flag("backup-keep", 2).flag("backup-keep-daily", 0)
+}
+
+async fn start(plan: Plan) -> Cluster {
+    let mut cluster = plan.prepare();
+    std::fs::create_dir(cluster.home().join(FOLDER)).unwrap();
+    cluster.start_all().await;
+    cluster
+}
+
+fn jangada(cluster: &Cluster, words: &[&str]) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
+    command.args(words).current_dir(cluster.home()).output().expect("the program runs")
+}
+
+fn url_of(folder: &Path) -> String {
+    format!("file://{}/", folder.display())
+}
+
+/// The full backups, oldest first.
+fn backups(cluster: &Cluster) -> Vec<Value> {
+    let listed = jangada(cluster, &["snapshot", "list", FOLDER, "-o", "json"]);
+    let all: Vec<Value> = serde_json::from_slice(&listed.stdout).expect("it prints a list");
+    all.into_iter().filter(|backup| backup["state"] != "incomplete").collect()
+}
+
+async fn header(cluster: &Cluster) -> ResponseHeader {
+    until(async || cluster.client(0).status().await.ok()?.header).await
+}
+
+/// Writes a key, and waits until a backup holds it. Returns its revision.
+async fn put_and_back_up(cluster: &Cluster, member: usize, key: &str) -> i64 {
+    let revision = until(async || cluster.client(member).put_key(key, "1").await.ok()).await;
+    until(async || {
+        backups(cluster).pop().filter(|backup| backup["last_revision"].as_i64() >= Some(revision))
+    })
+    .await;
+    revision
+}
+
+#[test]
+fn backups_are_taken_by_each_leader_pruned_and_never_put_into_another_folder() {
+    run(LIMIT, async {
+        let mut cluster = start(scheduled(Plan::new(Program::Jangada, 3))).await;
+        let folder = cluster.home().join(FOLDER);
+        put_and_back_up(&cluster, 0, "a").await;
+        let oldest = backups(&cluster).remove(0);
+        let save = ["snapshot", "save", &url_of(&folder), "--endpoints", &cluster.endpoints()];
+        until(async || jangada(&cluster, &save).status.success().then_some(())).await;
+
+        let leader = cluster.leader().await;
+        cluster.kill(leader).await;
+        let survivor = (leader + 1) % 3;
+        for key in ["b", "c", "d"] {
+            put_and_back_up(&cluster, survivor, key).await;
+        }
+        let kept = until(async || Some(backups(&cluster)).filter(|kept| kept.len() == 3)).await;
+        assert!(!kept.contains(&oldest));
+        assert_eq!(kept[0]["manual"], true, "what an operator has saved stays");
+
+        // The folder is missing, and then empty, until the operator accepts it with a backup.
+        std::fs::rename(&folder, folder.with_extension("unmounted")).unwrap();
+        cluster.process(survivor).logged("mount it").await;
+        std::fs::create_dir(&folder).expect("no member has created it");
+        let raised = async |name| cluster.metric(survivor, name).await.filter(|value| *value > 0);
+        until(async || raised("jangada_backup_wrong_folder").await).await;
+        assert!(raised("jangada_backup_failures_total").await.is_some());
+        assert!(raised("jangada_backup_size_bytes").await.is_some());
+        assert_eq!(backups(&cluster), [] as [Value; 0]);
+        until(async || jangada(&cluster, &save).status.success().then_some(())).await;
+        put_and_back_up(&cluster, survivor, "e").await;
+
+        for member in 0..3 {
+            cluster.kill(member).await;
+        }
+        let restore = ["snapshot", "restore", &url_of(&folder), "--data-dir", "restored"];
+        let restored = jangada(&cluster, &restore);
+        assert!(restored.status.success(), "{restored:?}");
+        let copy = Plan::new(Program::Jangada, 1).folder(0, &cluster.home().join("restored"));
+        let copy = copy.start().await;
+        assert_eq!(copy.client(0).get_key("e").await.unwrap().as_deref(), Some("1"));
+    });
+}
+
+async fn lose_all_disks(cluster: &mut Cluster) {
+    for member in 0..cluster.members.len() {
+        cluster.wipe(member).await;
+    }
+}
+
+#[test]
+fn a_cluster_that_has_lost_all_disks_starts_from_its_newest_backup_with_new_revisions() {
+    run(LIMIT, async {
+        let mut cluster = start(scheduled(Plan::joining(3)).flag("restore-from", FOLDER)).await;
+        put_and_back_up(&cluster, 0, "saved").await;
+        let mut seen = vec![header(&cluster).await];
+        lose_all_disks(&mut cluster).await;
+        let urls =
+            |cluster: &Cluster| Vec::from_iter(backups(cluster).iter().map(|it| it["url"].clone()));
+        let originals = urls(&cluster);
+
+        // Twice from the same backup. Only the second cluster reaches the folder with its own.
+        for url in ["--backup-url=missing", "--backup-url=backups"] {
+            (0..3).for_each(|member| cluster.start_with(member, &[url]));
+            settled(&cluster, 3).await;
+            let mut client = cluster.client(2);
+            assert!(until(async || client.get_key("saved").await.ok()).await.is_some());
+            assert!(until(async || client.get_key("unsaved").await.ok()).await.is_none());
+            let first = header(&cluster).await;
+            for earlier in &seen {
+                assert!(
+                    first.cluster_id != earlier.cluster_id && first.revision > earlier.revision
+                );
+            }
+            let revision = until(async || client.put_key("unsaved", "1").await.ok()).await;
+            seen.push(ResponseHeader { revision, ..first });
+            if url.ends_with("missing") {
+                lose_all_disks(&mut cluster).await;
+            }
+        }
+        for key in ["a", "b", "c"] {
+            put_and_back_up(&cluster, 0, key).await;
+        }
+        assert!(urls(&cluster).starts_with(&originals), "no cluster prunes another's backups");
+    });
+}
+
+#[test]
+fn continuous_backups_outlast_their_leader_and_undo_a_write_only_once() {
+    run(LIMIT, async {
+        let plan = Plan::joining(3).flag("backup-url", FOLDER).flag("restore-from", FOLDER);
+        let plan = plan.flag("backup-continuous", true).flag("backup-continuous-interval", "1s");
+        let mut cluster = start(plan).await;
+        settled(&cluster, 3).await;
+        put_and_back_up(&cluster, 0, "first").await;
+        let leader = cluster.leader().await;
+        cluster.kill(leader).await;
+        let survivor = (leader + 1) % 3;
+        let wanted = until(async || cluster.client(survivor).put_key("kept", "1").await.ok()).await;
+        let last = put_and_back_up(&cluster, survivor, "undone").await;
+        assert_eq!(backups(&cluster).len(), 1, "the rest is pieces");
+
+        let moment = format!("--restore-to={wanted}");
+        lose_all_disks(&mut cluster).await;
+        (0..3).for_each(|member| cluster.start_with(member, &[&moment]));
+        settled(&cluster, 3).await;
+        for (key, exists) in [("first", true), ("kept", true), ("undone", false)] {
+            let value = until(async || cluster.client(0).get_key(key).await.ok()).await;
+            assert_eq!(value.is_some(), exists, "{key}");
+        }
+        assert!(put_and_back_up(&cluster, 0, "later").await > last);
+
+        lose_all_disks(&mut cluster).await;
+        (0..3).for_each(|member| cluster.start_with(member, &[&moment]));
+        cluster.process(0).logged("was restored from this series or moment before").await;
+    });
+}
+
+#[test]
+fn a_damaged_backup_founds_no_cluster_and_a_standby_keeps_its_revisions() {
+    run(LIMIT, async {
+        let mut source = start(scheduled(Plan::new(Program::Jangada, 1))).await;
+        let revision = put_and_back_up(&source, 0, "a").await;
+        source.kill(0).await;
+        let url = backups(&source).pop().expect("there is one")["url"].as_str().unwrap().to_owned();
+        let file = url.strip_prefix("file://").expect("it is a file");
+        let whole = std::fs::read(file).unwrap();
+        std::fs::write(file, &whole[..whole.len() / 2]).unwrap();
+
+        let plan = Plan::joining(1).flag("restore-from", &url).flag("restore-standby", true);
+        let mut standby = plan.prepare();
+        standby.start(0);
+        standby.process(0).logged("cannot start from --restore-from").await;
+        assert!(standby.client(0).get_key("a").await.is_err());
+        standby.kill(0).await;
+
+        std::fs::write(file, whole).unwrap();
+        standby.start(0);
+        assert_eq!(header(&standby).await.revision, revision);
+        let refusal = standby.client(0).put_key("b", "1").await.expect_err("it is a standby");
+        assert!(refusal.message().contains("standby"), "{refusal}");
+    });
+}
+
+#[test]
+fn a_folder_that_is_missing_mistyped_or_without_receipts_founds_no_empty_cluster() {
+    run(LIMIT, async {
+        let mut cluster = scheduled(Plan::joining(1)).prepare();
+        let home = cluster.home().to_owned();
+        let mut assert_waits = async |folder: &str, reason: &str| {
+            cluster.start_with(0, &[&format!("--restore-from={folder}")]);
+            cluster.process(0).logged(reason).await;
+            assert!(cluster.terminate(0).await.success());
+            assert!(!cluster.members[0].data.join("member").exists());
+        };
+        assert_waits(FOLDER, "mount it").await;
+        std::fs::create_dir(home.join("typo")).unwrap();
+        assert_waits("typo", "has no backup").await;
+        std::fs::create_dir(home.join(FOLDER)).unwrap();
+        std::fs::write(home.join(FOLDER).join("20260101T000000.000Z-r1-manual.db"), "").unwrap();
+        assert_waits(FOLDER, "has a receipt").await;
+    });
+}
