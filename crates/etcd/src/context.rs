@@ -6,6 +6,7 @@
 //! other threads, in the order that the limiter chooses. Their futures are boxed, because they
 //! would otherwise enlarge the future of every call, although most calls never need them.
 
+use std::any::Any;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
@@ -165,27 +166,38 @@ impl<B: MemberApi> Context<B> {
         resource: Resource,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> BoxFuture<'_, R> {
-        // The work completes even if its call is cancelled, and so must keep the grant.
+        Box::pin(async move {
+            let result = self.run_job(resource, Box::new(move || Box::new(work()))).await;
+            *result.downcast().expect("the job returns what `work` returns")
+        })
+    }
+
+    async fn run_job(&self, resource: Resource, job: Job) -> JobResult {
+        // The job completes even if its call is cancelled, and so must keep the grant.
         let holding = |grant: Grant| {
             move || {
                 let _grant = grant;
-                work()
+                job()
             }
         };
-        Box::pin(async move {
-            if let Some(grant) = self.share.try_reserve(resource, 1) {
-                return self.api.compute(holding(grant)).await;
-            }
-            // A response that its client does not read is not polled, and would sit on its grant.
-            // So a task of its own waits. The set aborts that task if the call is cancelled.
-            let (api, granted) = (self.api.clone(), self.share.reserve(resource, 1));
-            let mut waiting = JoinSet::new();
-            waiting.spawn(async move { api.compute(holding(granted.await)).await });
-            match waiting.join_next().await {
-                Some(Ok(result)) => result,
-                // A panic ends the process, so the runtime is shutting down.
-                _ => std::future::pending().await,
-            }
-        })
+        if let Some(grant) = self.share.try_reserve(resource, 1) {
+            return self.api.compute(holding(grant)).await;
+        }
+
+        // A response that its client does not read is not polled, and would sit on its grant.
+        // So a task of its own waits. The set aborts that task if the call is cancelled.
+        let (api, granted) = (self.api.clone(), self.share.reserve(resource, 1));
+        let mut waiting = JoinSet::new();
+        waiting.spawn(async move { api.compute(holding(granted.await)).await });
+        match waiting.join_next().await {
+            Some(Ok(result)) => result,
+            // A panic ends the process, so the runtime is shutting down.
+            _ => std::future::pending().await,
+        }
     }
 }
+
+/// Work for another thread, without its types. With them, the tasks that wait for a grant and run
+/// the work would be compiled once for each of some sixty callers.
+type Job = Box<dyn FnOnce() -> JobResult + Send>;
+type JobResult = Box<dyn Any + Send>;
