@@ -5,6 +5,7 @@
 //! 2. A write that may have been sent is never repeated, since it may have taken effect.
 
 pub(crate) mod access;
+mod call;
 mod http_get;
 pub(crate) mod leader;
 
@@ -31,6 +32,7 @@ use tonic::{Code, Request, Status};
 
 use crate::arguments;
 use crate::failure::Failure;
+use call::{Call, TypedCall};
 
 /// The default time limit for opening a connection to one member.
 pub(crate) const CONNECT_TIMEOUT: Duration = arguments::Transport::DIAL_TIMEOUT;
@@ -139,11 +141,17 @@ impl Client {
         &self,
         call: impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Result<T, Failure> {
+        let call = TypedCall::new(call);
+        self.send_read(&call).await?;
+        Ok(call.into_response())
+    }
+
+    async fn send_read(&self, call: &dyn Call) -> Result<(), Failure> {
         let (mut problems, mut refusal) = (Vec::new(), None);
         for (number, endpoint) in self.endpoints.iter().enumerate() {
             let share = self.share(self.endpoints.len() - number);
-            match self.attempt(endpoint, share, &call).await {
-                Ok(answer) => return Ok(answer),
+            match self.attempt(endpoint, share, call).await {
+                Ok(()) => return Ok(()),
                 Err(Attempt::Refused(status)) if concerns_member(&status) => refusal = Some(status),
                 // For a write, this error is about a change of members.
                 Err(Attempt::Refused(status)) if status.message() == ApiError::Unhealthy.text() => {
@@ -165,6 +173,12 @@ impl Client {
         &self,
         call: impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Result<T, Failure> {
+        let call = TypedCall::new(call);
+        self.send_write(&call).await?;
+        Ok(call.into_response())
+    }
+
+    async fn send_write(&self, call: &dyn Call) -> Result<(), Failure> {
         let (mut problems, mut refusal) = (Vec::new(), None);
         let mut left: VecDeque<_> =
             self.endpoints.iter().map(|endpoint| (endpoint, true)).collect();
@@ -174,11 +188,11 @@ impl Client {
                     left.push_back((endpoint, false));
                     continue;
                 }
-                Ok((channel, _)) => within(self.share(1), call(channel)).await,
+                Ok((channel, _)) => within(self.share(1), call.send(channel)).await,
                 Err(failed) => Err(failed),
             };
             match sent {
-                Ok(answer) => return Ok(answer),
+                Ok(()) => return Ok(()),
                 Err(Attempt::Refused(status)) if concerns_member(&status) => refusal = Some(status),
                 Err(Attempt::Refused(status)) => return Err(refused(&status)),
                 Err(Attempt::Open(problem)) => {
@@ -198,11 +212,13 @@ impl Client {
     /// Connects, logs in and waits for a response, since a frozen process accepts connections.
     /// `members` are left to try, including this one. Also returns whether it may have a leader.
     async fn reach(&self, endpoint: &str, members: usize) -> Result<(Channel, bool), Attempt> {
-        let greeted = async |channel: Channel| Ok((channel.clone(), greet(channel).await?));
-        self.attempt(endpoint, self.share(members), &greeted).await.map_err(|failed| match failed {
-            Attempt::Open(problem) => Attempt::NotSent(problem),
-            other => other,
-        })
+        let greeting =
+            TypedCall::new(async |channel: Channel| Ok((channel.clone(), greet(channel).await?)));
+        match self.attempt(endpoint, self.share(members), &greeting).await {
+            Ok(()) => Ok(greeting.into_response()),
+            Err(Attempt::Open(problem)) => Err(Attempt::NotSent(problem)),
+            Err(other) => Err(other),
+        }
     }
 
     /// Sends a request to one member only. It may take the command's whole time limit, since a slow
@@ -212,7 +228,9 @@ impl Client {
         endpoint: &str,
         call: impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Result<T, String> {
-        self.attempt(endpoint, self.timeout, &call).await.map_err(Attempt::problem)
+        let call = TypedCall::new(call);
+        self.attempt(endpoint, self.timeout, &call).await.map_err(Attempt::problem)?;
+        Ok(call.into_response())
     }
 
     /// Tries the endpoints beginning with another one in each `round`.
@@ -243,12 +261,12 @@ impl Client {
     }
 
     /// Calls one member within `time`, and adds a likely cause if a TLS connection was closed.
-    async fn attempt<T>(
+    async fn attempt(
         &self,
         endpoint: &str,
         time: Duration,
-        call: &impl AsyncFn(Channel) -> Result<T, Status>,
-    ) -> Result<T, Attempt> {
+        call: &dyn Call,
+    ) -> Result<(), Attempt> {
         let mut result = self.connect_and_call(endpoint, time, call).await;
         if let Err(Attempt::NotSent(problem) | Attempt::Open(problem)) = &mut result
             && self.tls.secures(endpoint)
@@ -262,12 +280,12 @@ impl Client {
 
     /// Connects, logs in and runs `call`, all within `time`. A failure before `call` has sent
     /// nothing, so even a write may then go to another member.
-    async fn connect_and_call<T>(
+    async fn connect_and_call(
         &self,
         endpoint: &str,
         time: Duration,
-        call: &impl AsyncFn(Channel) -> Result<T, Status>,
-    ) -> Result<T, Attempt> {
+        call: &dyn Call,
+    ) -> Result<(), Attempt> {
         let begin = Instant::now();
         let dial_timeout = time.min(self.transport.dial_timeout);
         let channel = self.connect(endpoint, dial_timeout).await.map_err(Attempt::NotSent)?;
@@ -283,7 +301,7 @@ impl Client {
             Err(_) => return Err(Attempt::NotSent(format!("{}; a login needs one", late(time)))),
         };
         let left = time.saturating_sub(begin.elapsed());
-        within(left, call(channel)).await
+        within(left, call.send(channel)).await
     }
 
     /// Logs in once, so only one member receives the password.

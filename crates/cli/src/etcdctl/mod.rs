@@ -15,6 +15,7 @@
 mod auth;
 mod check;
 mod cluster;
+mod codec;
 mod concurrency;
 mod exit;
 mod help;

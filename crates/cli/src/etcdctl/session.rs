@@ -13,6 +13,7 @@ use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::future::select_all;
 use http::uri::PathAndQuery;
@@ -25,6 +26,7 @@ use tonic::client::Grpc;
 use tonic::{Code, Request, Status, Streaming, transport};
 use tonic_prost::ProstCodec;
 
+use super::codec::BytesCodec;
 use super::exit::{self, BAD_CONNECTION, DEADLINE_EXCEEDED, Exit};
 use super::print::{self, Printer, Report};
 use super::syntax::{Flag, Kind, Line};
@@ -164,21 +166,28 @@ impl Session {
     /// Makes a call with one response, and blocks until it has ended.
     pub(super) fn call<Q, R>(&self, method: Method, request: Q) -> Result<R, Exit>
     where
-        Q: Message + Clone + 'static,
-        R: Message + Default + 'static,
+        Q: Message,
+        R: Message + Default,
     {
         Client::block_on(self.unary(method, request))
     }
 
     pub(super) async fn unary<Q, R>(&self, method: Method, request: Q) -> Result<R, Exit>
     where
-        Q: Message + Clone + 'static,
-        R: Message + Default + 'static,
+        Q: Message,
+        R: Message + Default,
     {
         self.check_size(&request)?;
+        let response = self.unary_encoded(method, request.encode_to_vec().into()).await?;
+        R::decode(response).map_err(|error| Status::internal(error.to_string()).into())
+    }
+
+    /// Works on bytes, so that the call and its retries are compiled once for all methods.
+    async fn unary_encoded(&self, method: Method, request: Bytes) -> Result<Bytes, Exit> {
         let call = async |channel| {
-            let (mut grpc, request) = (self.grpc(channel).await?, Request::new(request.clone()));
-            Ok(grpc.unary(request, path_of(method), ProstCodec::default()).await?.into_inner())
+            let mut grpc = self.grpc(channel).await?;
+            let request = Request::new(request.clone());
+            Ok(grpc.unary(request, path_of(method), BytesCodec).await?.into_inner())
         };
         self.exchange(method, call).await
     }
