@@ -8,7 +8,7 @@ use jangada_server::config::{LogConfig, LogFormat, LogLevel, install_log};
 
 use crate::client::{Client, authority_of};
 use crate::failure::Failure;
-use crate::{allocator, arguments};
+use crate::{allocator, arguments, server};
 
 pub(crate) fn run(client: &arguments::Client, flags: &arguments::Agent) -> Result<(), Failure> {
     if client.endpoints.is_empty() {
@@ -41,6 +41,7 @@ pub(crate) fn run(client: &arguments::Client, flags: &arguments::Agent) -> Resul
     let outputs = vec!["stderr".to_owned()];
     let _log =
         install_log(&LogConfig { level: LogLevel::Info, format: LogFormat::Console, outputs })?;
+    server::log_build_notice();
     allocator::start_returning_memory()?;
     jangada_listen::raise_open_files_limit();
     Client::block_on(serve(options)).map_err(|error| Failure::Failed(error.to_string()))

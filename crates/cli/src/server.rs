@@ -13,6 +13,19 @@ use crate::{allocator, discovery_service};
 /// Set by `jangada dev`: the ID of the parent process, which this member must not outlive.
 pub(crate) const PARENT_VARIABLE: &str = "JANGADA_DEV_PARENT";
 
+/// What `jangada dev` and the servers say about a build with debug assertions, such as that of a
+/// plain `cargo run`. Such a build is several times slower than a release.
+pub(crate) const BUILD_NOTICE: Option<&str> = match cfg!(debug_assertions) {
+    true => Some("this debug build is not for measurements or production; use --release"),
+    false => None,
+};
+
+pub(crate) fn log_build_notice() {
+    if let Some(notice) = BUILD_NOTICE {
+        tracing::info!("{notice}");
+    }
+}
+
 pub(crate) fn run(flags: Vec<OsString>) -> Result<(), Failure> {
     stop_with_parent()?;
     // Variables that are not UTF-8 cannot be settings, whose names are ASCII.
@@ -23,6 +36,7 @@ pub(crate) fn run(flags: Vec<OsString>) -> Result<(), Failure> {
         Invocation::Serve(config) => config,
     };
     let _log = install_log(&config.log)?;
+    log_build_notice();
     allocator::start_returning_memory()?;
     serve(*config).inspect_err(|error| {
         tracing::error!(target: FATAL_TARGET, error = %error, "the member cannot run");

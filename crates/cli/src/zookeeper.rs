@@ -203,6 +203,7 @@ fn serve(config: Config, level: LogLevel) -> Result<(), Failure> {
     server::stop_with_parent()?;
     let log = LogConfig { level, format: LogFormat::Console, outputs: vec!["stderr".to_owned()] };
     let _log = install_log(&log)?;
+    server::log_build_notice();
     allocator::start_returning_memory()?;
     jangada_zookeeper::run(config).map_err(|error| {
         tracing::error!(target: FATAL_TARGET, %error, "the server cannot run");

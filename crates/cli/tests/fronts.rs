@@ -105,6 +105,7 @@ struct Front<'a> {
 
 fn outlast_the_leader(front: Front<'_>) {
     let cluster = Cluster::start(front.flags);
+    check_welcome(&cluster);
     until(|| (front.write)(cluster.members[0].port, "before", "one"));
     let leader = until(|| {
         let leads = |member: &&Member| (front.leads)(member.port).unwrap_or(false);
@@ -119,6 +120,19 @@ fn outlast_the_leader(front: Front<'_>) {
         assert_eq!(until(|| (front.read)(member.port, "before")), "one");
         assert_eq!(until(|| (front.read)(member.port, "after")), "two");
     }
+}
+
+/// `jangada dev` and its members say if the build is a debug build, and the user is not invited to
+/// kill the member that serves the web page.
+fn check_welcome(cluster: &Cluster) {
+    let welcome = cluster.output();
+    let log = std::fs::read_to_string(cluster.home.path().join("cluster/m2.log")).expect("a log");
+    for text in [&welcome, &log] {
+        assert_eq!(text.contains("use --release"), cfg!(debug_assertions), "{text}");
+    }
+
+    let first = cluster.members[0].pid.as_raw_nonzero();
+    assert!(!welcome.contains(&format!("kill -9 {first} ")), "{welcome}");
 }
 
 /// A cluster of `jangada dev`, which is stopped on drop.

@@ -1,6 +1,7 @@
 //! `dev`: a durable cluster of child processes on this host.
 //!
-//! It does not restart members: the command exists for killing a member and restarting it by hand.
+//! A member that ends is not restarted: the command exists for killing a member and restarting it
+//! by hand.
 //!
 //! Invariants:
 //! 1. Only folders that this command has created are written to or deleted.
@@ -21,6 +22,7 @@ use crate::client::Client;
 use crate::client::leader::leader_among;
 use crate::cluster_file::{ClusterFile, DevMember};
 use crate::failure::Failure;
+use crate::server::BUILD_NOTICE;
 use crate::signals::{Signals, Wake};
 use crate::zookeeper;
 use child::Child;
@@ -35,6 +37,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member may take to stop: it transfers leadership and closes its log.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the first member is restarted so that another leads. Once is enough, unless the
+/// machine is so busy that the handover fails.
+const RESTARTS_MAX: usize = 5;
 
 pub(crate) fn run(options: &Dev, program: &OsString) -> Result<(), Failure> {
     let protocol = if options.zookeeper { Protocol::ZooKeeper } else { Protocol::Etcd };
@@ -104,7 +109,21 @@ impl Cluster {
         if self.wait_ready(&mut signals).await?.is_end() {
             return self.stop(&mut signals).await;
         }
-        self.welcome().await?;
+
+        // The welcome invites the user to kill the leader. The web page and the clients' default
+        // endpoint must survive that, and the first member serves both.
+        let mut leader = self.leader().await;
+        for _ in 0..RESTARTS_MAX {
+            if leader != Some(0) || !self.survives_a_kill() {
+                break;
+            }
+            if self.restart_first(&mut signals).await?.is_end() {
+                return self.stop(&mut signals).await;
+            }
+            leader = self.leader().await;
+        }
+
+        self.welcome(leader)?;
         while self.children.iter().any(Child::runs) {
             if signals.next().await.is_end() {
                 return self.stop(&mut signals).await;
@@ -150,6 +169,50 @@ impl Cluster {
         }
     }
 
+    /// Whether a majority remains if one member is killed.
+    fn survives_a_kill(&self) -> bool {
+        self.children.len() > 2
+    }
+
+    fn endpoints(&self) -> Vec<String> {
+        self.plan.members.iter().map(plan::Member::endpoint).collect()
+    }
+
+    /// The position of the member that reports itself as the leader.
+    async fn leader(&self) -> Option<usize> {
+        let endpoints = self.endpoints();
+        match self.plan.protocol {
+            Protocol::Etcd => {
+                let client = Client::new(&arguments::Client::of(endpoints.clone(), LEADER_TIMEOUT));
+                let (leader, _) = leader_among(&client, &endpoints).await.ok()?;
+                endpoints.iter().position(|endpoint| *endpoint == leader)
+            }
+            Protocol::ZooKeeper => endpoints.iter().position(|address| {
+                zookeeper::mode_of(address).is_ok_and(|mode| mode != "follower")
+            }),
+        }
+    }
+
+    /// Stops the first member and starts it again. Returns as [`Cluster::wait_ready`] does.
+    ///
+    /// A leader that stops hands its role over. Unlike a request to transfer leadership, that works
+    /// with every protocol, and needs no password if authentication is enabled.
+    async fn restart_first(&mut self, signals: &mut Signals) -> Result<Wake, Failure> {
+        let first = &mut self.children[0];
+        let begin = Instant::now();
+        first.terminate();
+        while first.poll_running() && begin.elapsed() < STOP_TIMEOUT {
+            if let Some(wake) = signals.within(POLL_INTERVAL).await.filter(|wake| wake.is_end()) {
+                return Ok(wake);
+            }
+        }
+        first.kill();
+
+        *first = Child::start(&self.plan.members[0], &self.plan, &self.folder)?;
+        self.write_file()?;
+        self.wait_ready(signals).await
+    }
+
     /// How the first member ended that exited before all were ready.
     fn first_ended(&mut self) -> Option<String> {
         let ended = self.children.iter_mut().find_map(|child| {
@@ -175,24 +238,13 @@ impl Cluster {
         }
     }
 
-    /// Prints the members, and some commands to try.
-    async fn welcome(&self) -> io::Result<()> {
-        let endpoints: Vec<String> = self.plan.members.iter().map(plan::Member::endpoint).collect();
-        let (leader, page) = match self.plan.protocol {
-            Protocol::Etcd => {
-                let client = Client::new(&arguments::Client::of(endpoints.clone(), LEADER_TIMEOUT));
-                let leader = leader_among(&client, &endpoints).await.ok();
-                (leader.map(|(endpoint, _)| endpoint), endpoints[0].clone())
-            }
-            Protocol::ZooKeeper => {
-                let leads = |address: &&String| {
-                    zookeeper::mode_of(address).is_ok_and(|mode| mode != "follower")
-                };
-                (
-                    endpoints.iter().find(leads).cloned(),
-                    format!("127.0.0.1:{}", self.plan.members[0].admin_port()),
-                )
-            }
+    /// Prints the members, and some commands to try. `leader` is a position among the members.
+    fn welcome(&self, leader: Option<usize>) -> io::Result<()> {
+        let endpoints = self.endpoints();
+        let leader_pid = leader.map(|leader| self.children[leader].pid());
+        let page = match self.plan.protocol {
+            Protocol::Etcd => endpoints[0].clone(),
+            Protocol::ZooKeeper => format!("127.0.0.1:{}", self.plan.members[0].admin_port()),
         };
         let mut out = io::stdout().lock();
         let (bold, plain) = if out.is_terminal() { ("\x1b[1m", "\x1b[0m") } else { ("", "") };
@@ -208,12 +260,8 @@ impl Cluster {
             self.folder.path().display()
         )?;
         writeln!(out, "  {:<8}{:<10}{:<18}{:<18}role", "member", "process", "clients", "members")?;
-        let mut leader_pid = None;
         for (member, child) in self.plan.members.iter().zip(&self.children) {
-            let leads = leader.as_ref() == Some(&member.endpoint());
-            if leads {
-                leader_pid = Some(child.pid());
-            }
+            let leads = leader_pid == Some(child.pid());
             writeln!(
                 out,
                 "  {:<8}{:<10}{:<18}{:<18}{}",
@@ -244,12 +292,15 @@ impl Cluster {
             writeln!(out, r#"  curl -X PUT {register} -d '{{"Name":"web"}}'"#)?;
             writeln!(out, "  dig @127.0.0.1 -p {dns} web.service.consul")?;
         }
-        if let Some(pid) = leader_pid.filter(|_| self.children.len() > 2) {
+        if let Some(pid) = leader_pid.filter(|_| self.survives_a_kill()) {
             let folder = self.folder.path().display();
             writeln!(out, "  kill -9 {pid}    # the leader; the others continue")?;
             if is_etcd && crate::lab::find().is_some() {
                 writeln!(out, "  {program} bench failover --dir {folder}    # measures just that")?;
             }
+        }
+        if let Some(notice) = BUILD_NOTICE {
+            writeln!(out, "\nNote: {notice}.")?;
         }
         writeln!(out, "\nCtrl-C stops all members.")?;
         out.flush()
