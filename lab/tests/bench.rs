@@ -337,7 +337,7 @@ fn bench_table_measures_every_row_and_removes_its_clusters() {
     // Not every file system counts the bytes written to it.
     let rows = report["rows"].as_array().unwrap().iter().filter(|row| row["unit"] != "B");
     let medians: Vec<f64> = rows.map(|row| row["jangada"]["median"].as_f64().unwrap()).collect();
-    assert!(medians.len() == 18 && medians.iter().all(|median| *median > 0.0), "{report}");
+    assert!(medians.len() == 19 && medians.iter().all(|median| *median > 0.0), "{report}");
     assert_eq!(folder.path().read_dir().unwrap().count(), 0);
 }
 

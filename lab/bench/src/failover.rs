@@ -1,4 +1,4 @@
-//! Kills a leader with SIGKILL and measures the time without an acknowledged write. At the end,
+//! Kills or freezes a leader, and measures the time without an acknowledged write. At the end,
 //! every acknowledged write must be there, with its value.
 //!
 //! Invariants:
@@ -31,7 +31,36 @@ const READ_PAUSE: Duration = Duration::from_millis(100);
 /// The time limit of one attempt.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The parameters of a run.
+/// How the leader fails.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum Fault {
+    /// SIGKILL: the system closes its connections, so the others notice at once
+    Kill,
+    /// SIGSTOP: it falls silent, as after a power cut; it is killed at the end
+    Freeze,
+}
+
+impl Fault {
+    /// The leader's state afterwards, for reports: "killed" or "frozen".
+    #[must_use]
+    pub fn outcome(self) -> &'static str {
+        match self {
+            Fault::Kill => "killed",
+            Fault::Freeze => "frozen",
+        }
+    }
+
+    fn inject(self, pid: u32) -> Result<(), BenchError> {
+        let sent = match self {
+            Fault::Kill => process::kill(pid),
+            Fault::Freeze => process::freeze(pid),
+        };
+        sent.map_err(|problem| BenchError::Process { pid, problem })
+    }
+}
+
+/// The parameters of a run. "The kill" is the moment of the fault, also if that is a freeze.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// `host:port` of each member.
@@ -40,6 +69,8 @@ pub struct Options {
     pub access: Access,
     /// The leader's process.
     pub pid: u32,
+    /// What happens to that process.
+    pub fault: Fault,
     /// The number of concurrent writers.
     pub writers: usize,
     /// How long one write may take before its outcome counts as unknown.
@@ -59,6 +90,8 @@ pub struct Options {
 pub struct Report {
     /// The process that was killed.
     pub pid: u32,
+    /// How it failed.
+    pub fault: Fault,
     /// The number of writers.
     pub writers: usize,
     /// The deadline of one write, in milliseconds.
@@ -112,10 +145,13 @@ async fn drive(options: &Options, tell: impl Fn(&str)) -> Result<Report, BenchEr
         return Err(BenchError::NothingAcknowledged);
     }
     let killed_at = Instant::now();
-    process::kill(options.pid)
-        .map_err(|problem| BenchError::Process { pid: options.pid, problem })?;
-    tell(&format!("killed process {}", options.pid));
+    options.fault.inject(options.pid)?;
+    tell(&format!("process {} is {}", options.pid, options.fault.outcome()));
     let back = tokio::time::timeout(options.patience, run.first_after(killed_at)).await;
+    if options.fault == Fault::Freeze {
+        // A frozen process accepts connections, and would hold up the reading back.
+        Fault::Kill.inject(options.pid)?;
+    }
     if back.is_err() {
         return Err(BenchError::NotBack { seconds: options.patience.as_secs() });
     }
@@ -199,6 +235,7 @@ impl Run {
         let acknowledged_before = times.iter().filter(|time| **time <= killed_at).count() as u64;
         Report {
             pid: options.pid,
+            fault: options.fault,
             writers: options.writers,
             deadline_ms: milliseconds(options.deadline),
             gap_ms: milliseconds(after),
@@ -332,6 +369,7 @@ mod tests {
             endpoints: vec!["127.0.0.1:1".to_owned()],
             access: Access::default(),
             pid: u32::MAX,
+            fault: Fault::Kill,
             writers: 1,
             deadline: Duration::from_millis(1),
             before: Duration::ZERO,

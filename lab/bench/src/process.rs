@@ -108,6 +108,11 @@ pub fn kill(pid: u32) -> Result<(), String> {
     send_signal(pid, Signal::KILL)
 }
 
+/// Sends SIGSTOP. The process keeps its connections, but no longer responds.
+pub(crate) fn freeze(pid: u32) -> Result<(), String> {
+    send_signal(pid, Signal::STOP)
+}
+
 /// Sends SIGTERM, on which a member stops gracefully.
 pub(crate) fn terminate(pid: u32) -> Result<(), String> {
     send_signal(pid, Signal::TERM)

@@ -1,5 +1,5 @@
-//! `bench failover`: how long writes fail after the leader was killed, and whether acknowledged
-//! writes are lost.
+//! `bench failover`: how long writes fail after the leader was killed or frozen, and whether
+//! acknowledged writes are lost.
 
 use std::io::{self, Write};
 
@@ -50,6 +50,7 @@ fn options(bench: &Failover, target: Target, pid: u32) -> failover::Options {
         endpoints: target.endpoints,
         access: target.access,
         pid,
+        fault: bench.fault,
         writers: bench.writers,
         deadline: bench.deadline,
         before: bench.before,
@@ -87,7 +88,7 @@ fn run_many(line: &dyn CommandLine, bench: &Failover, kills: u32) -> Result<(), 
         let gaps = |kills: &Kills| kills.reports.iter().map(|report| report.gap_ms).collect();
         let gaps: Vec<_> =
             killed.iter().map(|kills| (kills.server.as_str(), gaps(kills))).collect();
-        let what = format!("{kills} kills: time without an acknowledged write");
+        let what = format!("{kills} leaders {}: failover time", bench.fault.outcome());
         side_by_side::print_spreads(&what, " ms", &gaps)?;
         let mut out = io::stdout().lock();
         for Kills { server, reports } in &killed {
@@ -124,7 +125,7 @@ fn print(report: &Report) -> io::Result<()> {
         ("acknowledged and lost", report.lost.len().to_string()),
     ];
     let rows: Vec<_> = rows.map(|(what, value)| vec![what.to_owned(), value]).into();
-    output::print_table(&["leader killed", "value"], &rows)?;
+    output::print_table(&[&format!("leader {}", report.fault.outcome()), "value"], &rows)?;
     let mut out = io::stdout().lock();
     for (kind, count) in &report.errors {
         writeln!(out, "unknown: {count} x {kind}")?;

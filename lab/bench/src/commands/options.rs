@@ -6,6 +6,8 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 
+use crate::failover::Fault;
+
 /// The commands of `bench`.
 #[derive(Args, Clone, Debug)]
 pub struct Bench {
@@ -107,13 +109,14 @@ Each endpoint has a watch with previous values. 10,000 objects are listed once a
 minute. The command compacts the whole store, by default every five minutes, so
 use a cluster for tests.")]
     Kubernetes(Load),
-    /// Kill the leader, and measure how long writes fail.
+    /// Kill or freeze the leader, and measure how long writes fail.
     #[command(after_help = "\
 Examples:
   jangada bench failover --dir jangada-dev   the leader of 'jangada dev'
   jangada bench failover --pid 4711 --endpoints a:2379,b:2379,c:2379
   jangada bench failover --kills 20          20 times, on a cluster of its own
   jangada bench failover --kills 20 --etcd /opt/etcd/etcd
+  jangada bench failover --kills 20 --fault freeze
 
 The exit status is 1 if an acknowledged write is lost.")]
     Failover(Failover),
@@ -706,6 +709,9 @@ pub(super) struct Failover {
     #[arg(long, value_name = "N", conflicts_with_all = ["dir", "pid"],
           value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) kills: Option<u32>,
+    /// How the leader fails
+    #[arg(long, value_enum, default_value_t = Fault::Kill)]
+    pub(super) fault: Fault,
     /// Also measure this etcd
     #[arg(long, value_name = "PROGRAM", requires = "kills")]
     pub(super) etcd: Option<PathBuf>,

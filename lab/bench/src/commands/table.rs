@@ -20,10 +20,11 @@ use super::side_by_side::{median, ratio_text};
 use crate::baseline::{self, Baseline};
 use crate::cluster::{Cluster, Setup, Workspace};
 use crate::error::BenchError;
+use crate::failover::{self, Fault};
 use crate::load::{self, Busy, Operation, Report, Stop};
 use crate::measure::{Measured, Metric, Output, Spread, alternate};
 use crate::output::{self, time_text};
-use crate::{failover, watch};
+use crate::watch;
 
 /// The clients of the loads that saturate a cluster.
 const CLIENTS: usize = 256;
@@ -43,7 +44,7 @@ const KUBERNETES_CLIENTS: usize = 64;
 const LIGHT_RATE: f64 = 1000.0;
 /// The watchers, each of which receives every put.
 const WATCHERS: usize = 1000;
-/// The leaders that are killed in one run. The time to a new leader is random, so one is too few.
+/// The leaders that fail in each way in one run. A failover takes a random time, so one is too few.
 const KILLS: usize = 3;
 /// How long clients write before a leader is killed, and after the next one has taken over.
 const AROUND_KILL: Duration = Duration::from_secs(1);
@@ -276,8 +277,18 @@ fn watches(run: &mut Run<'_>) -> Result<Vec<Metric>, BenchError> {
     Ok(vec![Metric::new("1,000 watchers: events delivered", "/s", report.events_per_second)])
 }
 
-/// Kills several leaders, with the clients of `bench failover`, and reports the median gap.
+/// A killed process is the best case for a failover, and a silent machine the usual one.
 fn failovers(run: &mut Run<'_>) -> Result<Vec<Metric>, BenchError> {
+    let killed_ms = failover_ms(run, Fault::Kill)?;
+    let frozen_ms = failover_ms(run, Fault::Freeze)?;
+    Ok(vec![
+        Metric::new("failover time: the leader's process is killed", "ms", killed_ms),
+        Metric::new("failover time: the leader is frozen", "ms", frozen_ms),
+    ])
+}
+
+/// Lets several leaders fail, with the clients of `bench failover`, and returns the median gap.
+fn failover_ms(run: &mut Run<'_>, fault: Fault) -> Result<f64, BenchError> {
     let mut gaps_ms = Vec::new();
     for _ in 0..KILLS {
         let (leader, pid) = run.cluster.leader()?;
@@ -285,6 +296,7 @@ fn failovers(run: &mut Run<'_>) -> Result<Vec<Metric>, BenchError> {
             endpoints: run.cluster.endpoints.clone(),
             access: run.cluster.setup.access.clone(),
             pid,
+            fault,
             writers: 8,
             deadline: Duration::from_millis(100),
             before: run.time(AROUND_KILL),
@@ -299,8 +311,7 @@ fn failovers(run: &mut Run<'_>) -> Result<Vec<Metric>, BenchError> {
         gaps_ms.push(report.gap_ms);
         run.cluster.restart_killed(leader)?;
     }
-    let name = "time without an acknowledged write after `kill -9` of the leader";
-    Ok(vec![Metric::new(name, "ms", median(gaps_ms))])
+    Ok(median(gaps_ms))
 }
 
 fn rate(name: &'static str, report: &Report) -> Metric {
