@@ -248,7 +248,7 @@ fn both_workspaces_have_the_same_version_lints_and_release_profiles() {
         "workspace.package",
         "workspace.lints.rust",
         "workspace.lints.clippy",
-        "profile.dev.package.h2",
+        "profile.dev.package",
         "profile.release",
         "profile.dist",
     ] {
