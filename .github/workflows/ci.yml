@@ -33,7 +33,38 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install
+      # The compiled dependencies. .ci/run removes our own packages from that directory.
+      - uses: actions/cache@v5
+        with:
+          path: ~/.cache/jangada
+          key: build-${{ hashFiles('rust-toolchain.toml', 'Cargo.*', 'lab/Cargo.*') }}
       - run: .ci/run
+
+  # Both commands of the README, on a Mac.
+  macos:
+    if: github.event_name != 'schedule'
+    runs-on: macos-15
+    timeout-minutes: 60
+    # This job has never passed. Remove this line, and correct the README, once it has.
+    continue-on-error: true
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      - run: cargo build --locked
+      - name: cargo run -- dev
+        timeout-minutes: 5
+        run: |
+          cargo run --locked -- dev > dev.log &
+          dev=$!
+          until grep 'Ctrl-C stops' dev.log; do kill -0 "$dev"; sleep 1; done
+          cat dev.log
+          target/debug/jangada put greeting hello
+          target/debug/jangada get greeting | grep hello
+          kill "$dev"
+          wait "$dev"
+      - run: cargo test --locked --workspace --no-fail-fast
 
   # The steps of .ci/steps, each on a runner of its own. .ci/test-nightly checks the list.
   nightly:
@@ -46,6 +77,9 @@ jobs:
           - workflows
           - dependencies
           - advisories
+          - documentation
+          - platforms
+          - log
           - longest
           - amplification
           - cgroups

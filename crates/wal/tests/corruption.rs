@@ -14,13 +14,6 @@ use jangada_wal::inspect::inspect;
 use jangada_wal::{Batch, Disk, File, LastApplied, MemoryDisk, OpenError, Options, Recovered, Wal};
 
 #[test]
-#[ignore = "long"]
-fn each_flipped_bit_is_repaired_purged_or_rejected() {
-    let seen = each_flipped_bit(&mut 0);
-    assert!(seen.iter().all(|count| *count > 500), "{seen:?}");
-}
-
-#[test]
 fn each_lost_sector_is_repaired_purged_or_rejected() {
     let seen = each_lost_sector(&mut 0);
     assert_eq!(seen.len(), 4, "{seen:?}");
@@ -218,4 +211,16 @@ fn after_a_lost_block_the_log_begins_after_the_last_applied_configuration() {
     let (_, found) = open(18).expect("the state machine has the lost entries");
     assert_eq!((found.range.prev.index, found.recovering), (Index(15), false));
     assert_eq!(found.configurations, []);
+}
+
+/// These take minutes. `.ci/nightly log` runs them.
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn each_flipped_bit_is_repaired_purged_or_rejected() {
+        let seen = each_flipped_bit(&mut 0);
+        assert!(seen.iter().all(|count| *count > 500), "{seen:?}");
+    }
 }

@@ -15,31 +15,10 @@ use jangada_raft::Index;
 use jangada_wal::{OpenError, Wal, WalError};
 
 #[test]
-#[ignore = "long"]
-fn every_crash_point_of_every_history_of_up_to_three_operations() {
-    let mut tally = Tally::default();
-    short_histories(&mut tally);
-    for seen in [tally.before, tally.after, tally.corrupted, tally.torn, tally.reopened] {
-        assert!(seen > 100, "{tally:?}");
-    }
-    assert!(tally.no_log > 0, "{tally:?}");
-}
-
-#[test]
 fn every_crash_point_of_chosen_histories_of_six_operations() {
     let mut tally = Tally::default();
     chosen_histories(&mut tally);
     assert!(tally.states > 1000, "{tally:?}");
-}
-
-#[test]
-#[ignore = "long"]
-fn every_crash_point_of_recovery_from_corruption() {
-    let mut tally = Tally::default();
-    corrupted_histories(&mut tally);
-    for seen in [tally.before, tally.after, tally.corrupted] {
-        assert!(seen > 100, "{tally:?}");
-    }
 }
 
 #[test]
@@ -164,4 +143,30 @@ fn a_log_with_a_spare_opens_on_a_full_disk() {
     disk.break_with(Fault::Full(u64::MAX));
     let (wal, recovered) = Wal::open(disk, options(4), Index(0)).expect("there is space again");
     model.is(&wal, &recovered).expect("nothing is lost");
+}
+
+/// These take minutes. `.ci/nightly log` runs them.
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn every_crash_point_of_every_history_of_up_to_three_operations() {
+        let mut tally = Tally::default();
+        short_histories(&mut tally);
+        for seen in [tally.before, tally.after, tally.corrupted, tally.torn, tally.reopened] {
+            assert!(seen > 100, "{tally:?}");
+        }
+        assert!(tally.no_log > 0, "{tally:?}");
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn every_crash_point_of_recovery_from_corruption() {
+        let mut tally = Tally::default();
+        corrupted_histories(&mut tally);
+        for seen in [tally.before, tally.after, tally.corrupted] {
+            assert!(seen > 100, "{tally:?}");
+        }
+    }
 }

@@ -17,12 +17,6 @@ fn crash_points_of_histories_of_three_groups() {
     assert!(rewrites > 5 && tally.before > 100 && tally.after > 100, "{rewrites}, {tally:?}");
 }
 
-#[test]
-#[ignore = "long"]
-fn crash_points_of_many_histories_of_three_groups() {
-    assert!(random_histories(500, &mut Tally::default()) > 100);
-}
-
 /// raft-engine #288.
 #[test]
 fn an_interrupted_rewrite_loses_no_entry() {
@@ -154,4 +148,15 @@ fn a_log_that_is_needed_is_not_rewritten() {
     assert!(wal.bytes() > 2 * LOG_BYTES_MAX);
     assert_eq!(wal.rewritten_bytes(), 0);
     assert!((2..40).contains(&asked), "once for each segment: {asked}");
+}
+
+/// These take minutes. `.ci/nightly log` runs them.
+mod nightly {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn crash_points_of_many_histories_of_three_groups() {
+        assert!(random_histories(500, &mut Tally::default()) > 100);
+    }
 }

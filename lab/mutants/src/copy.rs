@@ -15,6 +15,9 @@ use crate::sources::Sources;
 /// The environment variable that names the active mutant.
 pub(crate) const ACTIVE: &str = "JANGADA_MUTANT";
 
+/// The environment variable that tells Cargo where to keep what it has compiled.
+const BUILD_DIRECTORY: &str = "CARGO_BUILD_BUILD_DIR";
+
 /// The folders in which the copy is written and built.
 pub(crate) struct Copy {
     /// Where the workspace is built. The copy shares the third-party crates there.
@@ -46,6 +49,7 @@ impl Copy {
         // The path must be absolute, because programs run in other folders.
         let shared = shared.canonicalize().map_err(|error| error.to_string())?;
         let target = shared.join("mutants");
+        let shared = std::env::var_os(BUILD_DIRECTORY).map_or(shared, PathBuf::from);
         Ok(Copy { sources: target.join("sources"), target, shared, profile: profile.to_owned() })
     }
 
@@ -77,7 +81,7 @@ impl Copy {
             .args(words)
             .current_dir(&self.sources)
             .env("CARGO_TARGET_DIR", &self.target)
-            .env("CARGO_BUILD_BUILD_DIR", &self.shared)
+            .env(BUILD_DIRECTORY, &self.shared)
             .stdin(Stdio::null());
         Ok(command)
     }
