@@ -11,7 +11,9 @@ fn jangada(words: &[&str]) -> Output {
 
 fn simulate(seed: &str, seeds: &str, threads: &str) -> Value {
     let words = ["sim", "--seed", seed, "--seeds", seeds, "--seconds", "1", "--output", "json"];
-    let output = jangada(&[&words[..], &["--threads", threads]].concat());
+    // The other worlds take several times as long.
+    let worlds = ["--world=store", "--world=history", "--world=tally", "--world=core"];
+    let output = jangada(&[&words[..], &worlds, &["--threads", threads]].concat());
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
     let mut report: Value = serde_json::from_slice(&output.stdout).expect("one line of JSON");

@@ -19,4 +19,4 @@ pub mod worlds;
 
 pub use engine_file::EngineFile;
 pub use store::StoreApplication;
-pub use worlds::{SCENARIOS, WORLDS, scenario};
+pub use worlds::{WORLDS, scenario};

@@ -33,10 +33,6 @@ pub struct ConsulScenario;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HealthScenario;
 
-/// The default scenarios of a sweep.
-pub const SCENARIOS: [&dyn Scenario; 4] =
-    [&StoreScenario, &HistoryScenario, &TallyScenario, &CoreScenario];
-
 /// All scenarios, including those of [`jangada_sim`].
 pub const WORLDS: [&dyn Scenario; 7] = [
     &StoreScenario,

@@ -110,7 +110,7 @@ pub(crate) struct Sweep {
     /// all, none, or NAME[=RATE],...
     #[arg(long, default_value = "all")]
     pub(crate) faults: FaultPlan,
-    /// World to run; can be repeated
+    /// World to run; can be repeated [default: all]
     #[arg(long, hide_possible_values = true, value_parser = PossibleValuesParser::new(worlds()))]
     pub(crate) world: Vec<String>,
     /// Number of threads [default: one per core]
@@ -138,24 +138,25 @@ pub(crate) struct Sweep {
 impl Sweep {
     /// The world with this name.
     pub(crate) fn scenario(name: &str) -> Option<&'static dyn Scenario> {
-        scenarios().find(|scenario| scenario.name() == name)
+        Sweep::scenarios().find(|scenario| scenario.name() == name)
+    }
+
+    /// All worlds, in the order in which a seed runs them.
+    pub(crate) fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
+        let others: [&dyn Scenario; 6] = [
+            &JoiningScenario,
+            &EnsembleScenario,
+            &MoveScenario,
+            &BackupsScenario,
+            &ShardedScenario,
+            &ZooKeeperScenario,
+        ];
+        WORLDS.into_iter().chain(others)
     }
 }
 
-fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
-    let others: [&dyn Scenario; 6] = [
-        &JoiningScenario,
-        &EnsembleScenario,
-        &MoveScenario,
-        &BackupsScenario,
-        &ShardedScenario,
-        &ZooKeeperScenario,
-    ];
-    WORLDS.into_iter().chain(others)
-}
-
 fn worlds() -> impl Iterator<Item = PossibleValue> {
-    scenarios().map(|world| PossibleValue::new(world.name()).help(world.about()))
+    Sweep::scenarios().map(|world| PossibleValue::new(world.name()).help(world.about()))
 }
 
 fn seed(text: &str) -> Result<FirstSeed, String> {

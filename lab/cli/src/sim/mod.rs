@@ -17,14 +17,13 @@ use jangada_sim::Plan;
 use jangada_sim::choices::MILLION;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::run::sweep::{Next, Progress, SweepOptions, sweep};
-use jangada_sim_etcd::SCENARIOS;
 use serde_json::json;
 
 use crate::arguments::{Sim, SimCommand, Sweep};
 use interrupt::Interrupt;
 use summary::Summary;
 
-/// The default number of seeds, which takes some seconds.
+/// The default number of seeds. Each of them runs in every chosen world.
 const SEEDS: u64 = 100;
 
 /// The number of steps of the progress bar, whether it shows time, simulated hours or seeds.
@@ -79,7 +78,7 @@ fn sweep_options(flags: &Sweep) -> SweepOptions<'static> {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let mut worlds: Vec<_> = flags.world.iter().filter_map(|name| Sweep::scenario(name)).collect();
     if worlds.is_empty() {
-        worlds = SCENARIOS.to_vec();
+        worlds = Sweep::scenarios().collect();
     }
     SweepOptions {
         plan: Plan {
@@ -191,6 +190,15 @@ mod tests {
         check("--hours 2", held(5_000, 1), 1_000_000, false);
         check("--hours 2 --minutes 5", held(5, 2), 1, true);
         check("--until-failure", held(5_000, 1000), 1_000_000, false);
+    }
+
+    #[test]
+    fn a_sweep_runs_every_world_unless_some_are_named() {
+        let worlds = |line: &str| -> Vec<&str> {
+            sweep_options(&flags(line)).worlds.iter().map(|world| world.name()).collect()
+        };
+        assert_eq!(worlds("").len(), 13);
+        assert_eq!(worlds("--world move --world core"), ["move", "core"]);
     }
 
     #[test]
