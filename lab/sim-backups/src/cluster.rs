@@ -17,9 +17,9 @@ use jangada_ops::backup::{
     BackupFigures, BackupSettings, BackupStatus, Consensus, Lineage, Repository, Schedule, Subject,
 };
 use jangada_sim::SimDisk;
+use jangada_sim::runtime::SimClock;
 use jangada_sim::runtime::executor::{Scope, between, now_us, one_in, random, sleep_between};
 use jangada_sim_etcd::store::{encode, open_storage};
-use jangada_sim_joining::SimClock;
 use jangada_store::Exported;
 
 /// The right time at the start of a run, in Unix milliseconds: a minute before a day ends.

@@ -10,9 +10,9 @@ use jangada_kv::{Import, ImportMetadata, LEASE_TTL_MAX};
 use jangada_ops::backup::{BackupError, Catalog, Moment, Place, RestorePlan};
 use jangada_server::etcd_file::import_rows;
 use jangada_sim::SimDisk;
+use jangada_sim::run::tasks::Judge;
 use jangada_sim::runtime::executor::{between, one_in, pick};
 use jangada_sim_etcd::store::open_storage;
-use jangada_sim_joining::Judge;
 
 use crate::bucket::SimBucket;
 use crate::cluster::{Cluster, Contents, open_store, unix_ms};

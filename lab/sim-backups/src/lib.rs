@@ -13,6 +13,7 @@ mod cluster;
 mod drill;
 mod operator;
 
+use jangada_sim::run::tasks::run_tasks;
 use jangada_sim::{Failure, Held, Plan, Scenario};
 
 /// How many times longer than planned a run lasts, so that it has several full backups.
@@ -33,6 +34,6 @@ impl Scenario for BackupsScenario {
 
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
         let (size, until_us) = (plan.members, DURATION_TIMES * plan.duration_us);
-        jangada_sim_joining::run_tasks(plan, |judge| operator::run(judge, size, until_us))
+        run_tasks(plan, |judge| operator::run(judge, size, until_us))
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use jangada_ops::backup::{BackupError, BackupFigures, BackupSettings, Catalog, Moment, Retention};
 use jangada_sim::SimDisk;
+use jangada_sim::run::tasks::Judge;
 use jangada_sim::runtime::executor::{
     between, now_us, one_in, pick, sleep, sleep_between, timeout, with,
 };
-use jangada_sim_joining::Judge;
 
 use crate::bucket::SimBucket;
 use crate::cluster::{Cluster, unix_ms};

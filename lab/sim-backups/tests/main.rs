@@ -1,9 +1,9 @@
 //! A few seeds of the world `backups`.
 
 use jangada_sim::run::sweep::Next;
+use jangada_sim::run::tasks::HAPPENED;
 use jangada_sim::{Plan, Scenario, SweepOptions, sweep};
 use jangada_sim_backups::BackupsScenario;
-use jangada_sim_joining::HAPPENED;
 
 #[test]
 fn each_restored_state_is_one_that_the_cluster_had() {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jangada::{Index, NodeId, StopReason};
 use jangada_ops::Cluster;
 use jangada_ops::joining::{Census, Declaration, Verdict};
+use jangada_sim::run::tasks::Judge;
 use jangada_sim::runtime::executor::{Machine, now_us};
 
 use crate::member::Ended;
@@ -39,13 +40,11 @@ pub(crate) enum Undetectable {
 /// What the checks remember.
 #[derive(Default)]
 pub(crate) struct Checks {
-    /// The first violation: what must hold, and what was seen.
-    pub(crate) violation: RefCell<Option<(&'static str, String)>>,
+    judge: Judge,
     pub(crate) excuse: Cell<Option<Undetectable>>,
     /// Whether the cluster may have to wait for its operator: it may have lost a majority of its
     /// disks, or a second one was founded out of its reach.
     pub(crate) may_wait: Cell<bool>,
-    pub(crate) counts: RefCell<BTreeMap<&'static str, u64>>,
     /// The writes of each cluster, up to the last acknowledged one.
     histories: RefCell<BTreeMap<u64, Vec<u64>>>,
     /// The name of each member's server, and the time of its admission.
@@ -63,15 +62,17 @@ fn machines_of(Declaration(servers): &Declaration) -> impl Iterator<Item = Machi
 }
 
 impl Checks {
+    pub(crate) fn new(judge: Judge) -> Checks {
+        Checks { judge, ..Checks::default() }
+    }
+
     pub(crate) fn count(&self, what: &'static str) {
-        *self.counts.borrow_mut().entry(what).or_default() += 1;
+        self.judge.count(what);
     }
 
     /// Records a violation, unless a mistake excuses it.
     pub(crate) fn require(&self, holds: bool, invariant: &'static str, seen: impl Fn() -> String) {
-        if !holds && self.excuse.get().is_none() {
-            self.violation.borrow_mut().get_or_insert_with(|| (invariant, seen()));
-        }
+        self.judge.require(holds || self.excuse.get().is_some(), invariant, seen);
     }
 
     /// Allows the removal of a member.

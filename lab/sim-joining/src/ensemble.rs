@@ -8,13 +8,13 @@ use futures_util::future::join;
 use jangada::raw::{Handle, InitialClusterState, StateMachine};
 use jangada::{Index, StopReason};
 use jangada_ops::joining::{Arrival, Holdings, Source, Verdict};
+use jangada_sim::runtime::SimClock;
 use jangada_sim::runtime::executor::{Spawner, first, sleep};
 use jangada_sim::runtime::network::Listener;
 use jangada_zookeeper::joining::{
     Ensemble, HasEnsemble, POLICY, Roster, ServerId, Servers, Terms, found,
 };
 
-use crate::clock::SimClock;
 use crate::ledger::Command;
 use crate::member::{Ended, Settings};
 use crate::process::{Outcome, Process, SimMember, propose};

@@ -6,7 +6,7 @@
 //!
 //! | part | responsible for |
 //! |---|---|
-//! | `clock`, `member` | the time and the threads of a member, on the [simulated runtime](jangada_sim::runtime) |
+//! | `member` | the threads of a member, on the [simulated runtime](jangada_sim::runtime) |
 //! | `ledger` | the state machine: a list of writes |
 //! | `world` | the machines with their files and volumes, and the faults |
 //! | `process` | what both kinds of server do with a member |
@@ -15,11 +15,10 @@
 //! | `checks` | what must hold, and the mistakes that excuse a loss |
 //! | `folders`, `seat` | ZooKeeper's files in memory, and the other state of `move` |
 //! | `moving` | the servers, the operator and the checks of `move` |
-//! | `report` | the log and the result of a run |
+//! | `report` | a run, and the state of its servers at a failure |
 //! | `watch` | visits, and the part of [`joining`] that the servers of the other worlds run |
 
 mod checks;
-mod clock;
 mod declared;
 mod ensemble;
 mod folders;
@@ -35,14 +34,8 @@ mod world;
 
 use jangada_sim::{Failure, Held, Plan, Scenario};
 
-pub use crate::clock::SimClock;
-pub use crate::report::{Judge, run_tasks};
 pub use crate::watch::joining;
 use crate::world::Kind;
-
-/// The table of a run's [`Counts`](jangada_sim::run::scenario::Counts) that says what the operator
-/// has done, and what the servers have done about it.
-pub const HAPPENED: &str = "happened";
 
 /// The scenario `joining`.
 #[derive(Clone, Copy, Debug, Default)]

@@ -8,13 +8,12 @@ use jangada_net::TransportLimits;
 use jangada_net::handshake::NEWEST_VERSION;
 use jangada_ops::joining::{EventKind, Joiner, Journal, Policy, Reception, Verdict};
 use jangada_ops::{Application, LeaderCallRouter, LocalMember, Spawn, cluster_tasks};
-use jangada_sim::runtime::PeerSettings;
 use jangada_sim::runtime::executor::{
     Machine, Scope, Spawner, first, now_us, random, sleep_between,
 };
 use jangada_sim::runtime::network::Listener;
+use jangada_sim::runtime::{PeerSettings, SimClock};
 
-use crate::clock::SimClock;
 use crate::ledger::{Command, Ledger, LedgerApplication};
 use crate::member::{self, Ended, Running, Settings};
 use crate::watch::{SimSite, host, visits_of};

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use jangada_ops::LocalMember;
+use jangada_sim::runtime::SimClock;
 use jangada_sim::runtime::executor::Machine;
 use jangada_zookeeper::RunError;
 use jangada_zookeeper::moving::{FirstTree, Identity, TreeApplication};
 
-use crate::clock::SimClock;
 use crate::folders::{Entries, Folders};
 
 pub(crate) type TreeMember = LocalMember<TreeApplication, SimClock>;

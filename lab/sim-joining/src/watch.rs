@@ -15,9 +15,8 @@ use jangada_ops::{Application, Cluster, LocalMember, LocalMemberOptions, Startup
 use jangada_sim::application::joining::{DeclaredServer, DeclaredServers, Joining, Server, Task};
 use jangada_sim::runtime::executor::{Spawner, first, sleep, timeout};
 use jangada_sim::runtime::network::{Listener, Network, Service};
-use jangada_sim::runtime::{Arrival, Dismissal};
+use jangada_sim::runtime::{Arrival, Dismissal, SimClock};
 
-use crate::clock::SimClock;
 use crate::ledger::{Ledger, LedgerApplication};
 use crate::world::Kind;
 

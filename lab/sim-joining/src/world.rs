@@ -12,6 +12,7 @@ use jangada::raw::Options;
 use jangada_net::MemberList;
 use jangada_net::handshake::PeerKey;
 use jangada_ops::joining::Reception;
+use jangada_sim::run::tasks::Judge;
 use jangada_sim::runtime::executor::{
     self, Machine, Scope, Spawner, between, inject, now_us, one_in, pick, sleep,
 };
@@ -167,7 +168,7 @@ impl Data {
 }
 
 impl World {
-    pub(crate) fn new(plan: &Plan, kind: Kind) -> Rc<World> {
+    pub(crate) fn new(plan: &Plan, kind: Kind, judge: Judge) -> Rc<World> {
         let options = Options {
             // Most members start from a saved state, and many newcomers need a snapshot.
             save_after_bytes: between((1, 16)) << 10,
@@ -182,7 +183,7 @@ impl World {
             are_files_writable: !one_in(3),
             never_starts_empty: Cell::new(false),
             network: Network::new(Timing::PATIENT),
-            checks: Checks::default(),
+            checks: Checks::new(judge),
             writes: Writes::default(),
             servers: RefCell::default(),
             heals_us: Cell::new(0),
@@ -305,7 +306,7 @@ impl World {
     }
 
     /// Ends all processes, which hold the world.
-    pub(crate) fn close(&self) {
+    pub(crate) fn drop_servers(&self) {
         drop(self.servers.take());
     }
 }

@@ -1,8 +1,9 @@
 //! The worlds `joining`, `ensemble` and `move`: a few seeds of each.
 
 use jangada_sim::run::sweep::Next;
+use jangada_sim::run::tasks::HAPPENED;
 use jangada_sim::{Plan, Scenario, Seed, SweepOptions, sweep};
-use jangada_sim_joining::{EnsembleScenario, HAPPENED, JoiningScenario, MoveScenario};
+use jangada_sim_joining::{EnsembleScenario, JoiningScenario, MoveScenario};
 
 const WORLDS: [&dyn Scenario; 3] = [&JoiningScenario, &EnsembleScenario, &MoveScenario];
 

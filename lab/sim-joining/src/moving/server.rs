@@ -11,6 +11,7 @@ use jangada::Index;
 use jangada_listen::{Limiter, Limits};
 use jangada_ops::joining::Holdings;
 use jangada_ops::{Cluster, Runtime};
+use jangada_sim::runtime::SimClock;
 use jangada_sim::runtime::executor::{Spawner, first, random, sleep, sleep_between};
 use jangada_zookeeper::joining::{Ensemble, Roster};
 use jangada_zookeeper::moving::{Files, FirstTree, Identity, Mover, TreeApplication, arrive};
@@ -19,7 +20,6 @@ use jangada_zookeeper::wire::{Put, op, put_create};
 use jangada_zookeeper::{Machine, RunError};
 
 use super::checks;
-use crate::clock::SimClock;
 use crate::ensemble::{ZooKeeper, give_up};
 use crate::folders::Folders;
 use crate::member::Ended;

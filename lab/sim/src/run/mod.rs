@@ -10,6 +10,7 @@ pub mod seed;
 pub mod shrink;
 pub mod simulation;
 pub mod sweep;
+pub mod tasks;
 
 use crate::application::Application;
 use crate::bounds::Bounds;

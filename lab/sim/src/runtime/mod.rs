@@ -11,6 +11,7 @@
 //! | [`LogThread`] | the thread of the log, and the one that preallocates segments |
 //! | `process` | the other threads of a process that has only the root group |
 //! | [`executor`] | tokio |
+//! | `SimClock`, with the feature `ops` | the clock, threads and randomness of `jangada-ops` |
 //! | [`network`] | TCP |
 //! | [`Endpoint`], `transport` | the tasks that dial, accept and probe |
 //! | [`Transports`] | all endpoints, in a world that has a queue of events |
@@ -18,6 +19,8 @@
 pub mod executor;
 pub mod network;
 
+#[cfg(feature = "ops")]
+mod clock;
 mod endpoint;
 mod log_thread;
 pub(crate) mod process;
@@ -26,6 +29,8 @@ mod transport;
 mod transports;
 
 pub use crate::exit_reason::ExitReason;
+#[cfg(feature = "ops")]
+pub use clock::SimClock;
 pub use endpoint::{Endpoint, EndpointStart, PeerSettings};
 pub use log_thread::{LogThread, Turn};
 pub use start::{Found, Recovery, Settings, recover};

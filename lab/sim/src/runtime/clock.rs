@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use jangada_ops::Runtime;
-use jangada_sim::runtime::executor::{now_us, one_in, sleep_between, timeout, with};
+
+use super::executor::{now_us, one_in, sleep_between, timeout, with};
 
 /// How long work on another thread takes: mostly a moment, and seconds for a large tree.
 const WORK_US: [(u64, u64); 2] = [(100, 20_000), (20_000, 4_000_000)];
