@@ -18,10 +18,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use jangada::net::{ConnectionClass, Peer, PeerListener};
 use jangada::raw::{self, Inbox, InitialClusterState, Opened, PeerTransport, QueueFull};
-use jangada::{Index, NodeError, StartError, StopReason};
 use jangada_listen::{ConnectionSlot, Limiter, Limits, Security, Server, ShutdownSignal};
 use jangada_ops::audit::AuditLog;
-use jangada_ops::joining::{EventKind, Holdings, Rival, Source, Verdict};
+use jangada_ops::joining::{ExitCause, Holdings, IfRemoved, NextStep, Rival, Source};
 use jangada_ops::{
     LeaderCallRouter, LocalMember, LocalMemberOptions, Metrics, Monitored, Signals, Spawn, Startup,
     TokioRuntime, cluster_tasks,
@@ -260,15 +259,12 @@ async fn run_member(
     election_port: Option<PeerListener>,
     signals: &mut Signals,
 ) -> Result<Next, RunError> {
-    const REMOVED: &str = "this member was removed";
     let Process { folder, servers, .. } = process;
     let context = &Arc::clone(&ports.context);
     let config = &context.config;
     servers.declare_at_start(&config.ensemble, identity.ensemble());
     let opened = match open(context, folder, &identity, election_port) {
-        Err(RunError::Node(NodeError::Start(StartError::Removed(_)))) => {
-            return start_over(process, Index(1), REMOVED);
-        }
+        Err(RunError::Stopped(cause)) => return after_stop(process, cause),
         opened => opened?,
     };
     let handle = opened.handle();
@@ -285,7 +281,7 @@ async fn run_member(
         });
         serve(ports, process, &identity, tree).await.map(|()| None)
     };
-    let (mut has_given_up, mut verdict, mut next) = (false, None, Ok(Next::Restart));
+    let (mut verdict, mut next) = (None, Ok(Next::Restart));
     let mut ended = None;
     tokio::select! {
         stopped = &mut member => ended = Some(stopped),
@@ -295,7 +291,7 @@ async fn run_member(
             Err(error) => next = Err(error),
         },
         found = servers.joiner.watch(context.member()) => verdict = Some(found),
-        () = tasks::await_failed_admission(context) => has_given_up = true,
+        found = servers.joiner.await_failed_admission(context.member()) => verdict = Some(found),
     }
     match verdict {
         // It must acknowledge no further write.
@@ -306,15 +302,9 @@ async fn run_member(
         Some(ended) => ended,
         None => member.await,
     };
-    let last = handle.status().last;
     match (ended.map_err(io::Error::other)?, verdict) {
-        (Err(NodeError::Ended(StopReason::Removed(_) | StopReason::Wiped { .. })), _) => {
-            start_over(process, last, REMOVED)
-        }
-        (Err(error), _) => Err(error.into()),
-        (Ok(()), Some(Verdict::Contested(rival))) => Ok(Next::StandBy(rival)),
-        (Ok(()), Some(verdict)) => start_over(process, last, &verdict.to_string()),
-        (Ok(()), None) if has_given_up && last == Index(0) => start_over(process, last, ""),
+        (Err(error), _) => after_stop(process, error.into()),
+        (Ok(()), Some(verdict)) => after_stop(process, verdict.into()),
         (Ok(()), None) => next,
     }
 }
@@ -353,17 +343,18 @@ async fn serve(
     Ok(())
 }
 
-/// Turns this server into a newcomer again. `last` is the last index in its log: an empty log is
-/// deleted, and any other is kept in `member.former` (member invariant 3) for this `reason`.
-fn start_over(process: &Process, last: Index, reason: &str) -> Result<Next, RunError> {
-    if last == Index(0) {
-        tracing::warn!("no leader has reached this new member; starting over");
-        process.folder.discard()?;
-    } else {
-        let text =
-            format!("{reason}; keeping its data in member.former, and waiting to be added again");
-        process.servers.joiner.reception().journal().record(EventKind::SetAside, text);
-        process.folder.set_aside()?;
+/// Prepares for the run that follows a stopped member. As in ZooKeeper, a server that was removed
+/// does not exit, but waits to be added again.
+fn after_stop(
+    Process { folder, servers, .. }: &Process,
+    cause: ExitCause,
+) -> Result<Next, RunError> {
+    match servers.joiner.after_stop(&cause, IfRemoved::Rejoin) {
+        NextStep::StandBy(rival) => return Ok(Next::StandBy(rival)),
+        NextStep::Restart => {}
+        NextStep::Rejoin => folder.vacate()?,
+        NextStep::Discard => folder.discard()?,
+        NextStep::Exit => return Err(cause.into()),
     }
     Ok(Next::Restart)
 }
@@ -422,7 +413,7 @@ fn open(
     let id = node.id;
     let request_timeout = Duration::from_micros(node.options.leader_wait_us);
 
-    let opened = raw::open(node, Machine::new(context.service.clone()))?;
+    let opened = raw::open(node, Machine::new(context.service.clone())).map_err(ExitCause::Node)?;
     if config.ensemble.servers.is_empty() && opened.handle().status().configuration.voters.len() > 1
     {
         return Err(folder.unusable(

@@ -5,14 +5,13 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
-use jangada::{Index, NodeId, StopReason};
+use jangada::{Index, NodeError, NodeId, StartError, StopReason};
 use jangada_ops::Cluster;
-use jangada_ops::joining::{Census, Declaration, Verdict};
+use jangada_ops::joining::{Census, Declaration, ExitCause, Verdict};
 use jangada_sim::run::tasks::Judge;
 use jangada_sim::runtime::executor::{Machine, now_us};
 
-use crate::member::Ended;
-use crate::process::{Outcome, SimMember};
+use crate::process::SimMember;
 use crate::world::{Data, Kind, Name, Purpose, World, machine_at, url_of};
 
 /// After this time without a fault, two servers are in contact. A visit that began before may
@@ -242,8 +241,8 @@ impl Checks {
     }
 
     /// The member on `machine` runs no more.
-    pub(crate) fn ended(&self, world: &World, machine: Machine, outcome: &Outcome) {
-        tracing::info!("the member ends: {outcome:?}");
+    pub(crate) fn ended(&self, world: &World, machine: Machine, cause: &ExitCause) {
+        tracing::info!("the member ends: {cause:?}");
         self.observe(world);
         let (purpose, data) = world.at(machine, |it| (it.purpose, it.volume.data.clone()));
         let data = data.expect("a member has files");
@@ -252,24 +251,23 @@ impl Checks {
             let clusters = world.each(|_, server| of(&server.volume.data));
             clusters.iter().any(|cluster| *cluster != data.members.cluster)
         };
-        let (what, has_cause) = match outcome {
-            Outcome::Ended(Ended::Stopped(StopReason::Removed(_))) => {
-                ("told of a removal by Raft", self.may_leave(data.id()))
-            }
-            Outcome::Verdict(Verdict::Removed(_)) => {
+        let (what, has_cause) = match cause {
+            ExitCause::Node(
+                NodeError::Ended(StopReason::Removed(_)) | NodeError::Start(StartError::Removed(_)),
+            ) => ("told of a removal by Raft", self.may_leave(data.id())),
+            ExitCause::Verdict(Verdict::Removed(_)) => {
                 ("told of a removal in a visit", self.may_leave(data.id()))
             }
-            Outcome::Verdict(Verdict::Outdated(_)) => ("outdated", data.is_image),
-            Outcome::Verdict(Verdict::Contested(_)) => {
+            ExitCause::Verdict(Verdict::Outdated(_)) => ("outdated", data.is_image),
+            ExitCause::Verdict(Verdict::Contested(_)) => {
                 ("contested", has_rival() || self.may_wait.get())
             }
-            Outcome::HasGivenUp => ("given up", true),
-            Outcome::Ended(Ended::Stopped(_)) => ("stopped", false),
-            Outcome::Ended(Ended::Failed(error)) => panic!("m{machine} cannot start: {error}"),
+            ExitCause::Verdict(Verdict::Unreached) => ("given up", true),
+            ExitCause::Node(_) => ("stopped", false),
         };
         self.count(what);
         self.require(has_cause || purpose == Purpose::Copy, "no healthy member is stopped", || {
-            format!("the member on m{machine} ends: {outcome:?}")
+            format!("the member on m{machine} ends: {cause:?}")
         });
     }
 

@@ -4,19 +4,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join;
+use jangada::NodeId;
 use jangada::raw::InitialClusterState;
-use jangada::{NodeId, StopReason};
 use jangada_net::{MemberInfo, MemberList};
 use jangada_ops::Cluster;
 use jangada_ops::joining::{
-    Arrival, Declaration, Declared, Holdings, Policy, Source, Verdict, reconciler,
+    Arrival, Declaration, Declared, ExitCause, Holdings, IfRemoved, Policy, Source, reconciler,
 };
 use jangada_sim::runtime::executor::{Spawner, first, random, sleep};
-use jangada_wal::Wal;
 
 use crate::ledger::Command;
-use crate::member::Ended;
-use crate::process::{Outcome, Process, SimMember, propose};
+use crate::process::{Process, SimMember, propose};
 use crate::watch::FILE_INTERVAL;
 use crate::world::{Data, World, url_of};
 
@@ -51,26 +49,14 @@ fn read_file(process: &Process) -> Option<Declared> {
 
 async fn run_members(process: &Process) {
     loop {
-        let is_used = |data: &Data| {
-            let disk = data.disk.handle();
-            Wal::exists(&disk).is_ok_and(|it| it)
-                && jangada_wal::is_unused(&disk).is_ok_and(|it| !it)
-        };
-        let arrival = match process.data().filter(is_used) {
-            Some(_) => None,
-            None => Some(wait(process).await),
-        };
-        let outcome = run_member(process, arrival).await;
-        process.close(&outcome);
-        match outcome {
-            Outcome::Verdict(Verdict::Contested(rival)) => process.joiner.stand_by(&rival).await,
-            Outcome::Verdict(Verdict::Removed(_) | Verdict::Outdated(_))
-            | Outcome::Ended(Ended::Stopped(StopReason::Removed(_) | StopReason::Wiped { .. }))
-                if read_file(process).is_some() =>
-            {
-                process.vacate(Some("this server is declared; joining as a new member".to_owned()));
-            }
-            _ => return,
+        let arrival = if process.holds_data() { None } else { Some(wait(process).await) };
+        let cause = run_member(process, arrival).await;
+        process.close(&cause);
+
+        let is_declared = read_file(process).is_some();
+        let if_removed = if is_declared { IfRemoved::Rejoin } else { IfRemoved::Exit };
+        if !process.after_stop(&cause, if_removed).await {
+            return;
         }
     }
 }
@@ -78,7 +64,7 @@ async fn run_members(process: &Process) {
 /// Waits as a newcomer, and creates the files of its member.
 async fn wait(process: &Process) -> InitialClusterState {
     let Process { world, machine, joiner, .. } = process;
-    process.vacate(None);
+    process.vacate();
     let holdings = || Holdings {
         source: Source::Empty,
         is_reading: false,
@@ -108,7 +94,7 @@ async fn wait(process: &Process) -> InitialClusterState {
 }
 
 /// `arrival` is set at a member's first start. Later it knows only its log and the file.
-async fn run_member(process: &Process, arrival: Option<InitialClusterState>) -> Outcome {
+async fn run_member(process: &Process, arrival: Option<InitialClusterState>) -> ExitCause {
     let data = process.data().expect("the server has data by now");
     let mut settings = process.settings(&data);
     let own = read_file(process);
@@ -126,7 +112,7 @@ async fn run_member(process: &Process, arrival: Option<InitialClusterState>) -> 
     }
     let mut opened = match process.open(&data, settings) {
         Ok(opened) => opened,
-        Err(ended) => return Outcome::Ended(ended),
+        Err(error) => return error.into(),
     };
     let member = &opened.member.clone();
     let reconciler = reconciler(member, process.joiner.clone(), &mut opened.router);

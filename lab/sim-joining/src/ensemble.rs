@@ -5,9 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join;
-use jangada::raw::{Handle, InitialClusterState, StateMachine};
-use jangada::{Index, StopReason};
-use jangada_ops::joining::{Arrival, Holdings, Source, Verdict};
+use jangada::raw::InitialClusterState;
+use jangada_ops::joining::{Arrival, ExitCause, Holdings, IfRemoved, Source};
 use jangada_sim::runtime::SimClock;
 use jangada_sim::runtime::executor::{Spawner, first, sleep};
 use jangada_sim::runtime::network::Listener;
@@ -16,16 +15,13 @@ use jangada_zookeeper::joining::{
 };
 
 use crate::ledger::Command;
-use crate::member::{Ended, Settings};
-use crate::process::{Outcome, Process, SimMember, propose};
+use crate::member::Settings;
+use crate::process::{Process, SimMember, propose};
 use crate::watch::SimSite;
 use crate::world::{Data, File, List, Name, World, machine_at, url_of};
 
 /// How often a member looks at its ensemble.
 const TICK: Duration = Duration::from_millis(100);
-
-/// After this time a new member without any entry becomes a newcomer again.
-const FOUNDING_TIME: Duration = Duration::from_secs(10);
 
 pub(crate) struct ZooKeeper {
     pub(crate) process: Process,
@@ -64,21 +60,12 @@ pub(crate) async fn run(world: &Rc<World>, spawner: Spawner) {
         if server.process.data().is_none() {
             server.wait(&file).await;
         }
-        let (outcome, last) = server.run_member(&file).await;
-        server.process.close(&outcome);
-        if !server.goes_on(outcome, last).await {
+        let cause = server.run_member(&file).await;
+        server.process.close(&cause);
+        if !server.process.after_stop(&cause, IfRemoved::Rejoin).await {
             return;
         }
     }
-}
-
-/// Completes if no leader reaches a new member.
-pub(crate) async fn give_up<M: StateMachine>(handle: &Handle<M>) -> Outcome {
-    sleep(FOUNDING_TIME).await;
-    if handle.with_status(|it| it.last > Index(0) || it.soft_state.leader.is_some()) {
-        std::future::pending().await
-    }
-    Outcome::HasGivenUp
 }
 
 impl ZooKeeper {
@@ -95,23 +82,6 @@ impl ZooKeeper {
     /// The servers in the file.
     pub(crate) fn listed(&self) -> Ensemble {
         ensemble_of(&self.file.borrow())
-    }
-
-    /// Prepares for the next run after a member whose log ends at `last`; false if there is none.
-    pub(crate) async fn goes_on(&self, outcome: Outcome, last: Index) -> bool {
-        match outcome {
-            Outcome::Verdict(Verdict::Contested(rival)) => {
-                self.servers.joiner.stand_by(&rival).await;
-            }
-            Outcome::Verdict(_)
-            | Outcome::HasGivenUp
-            | Outcome::Ended(Ended::Stopped(StopReason::Removed(_) | StopReason::Wiped { .. })) => {
-                let reason = "waiting to be added again".to_owned();
-                self.process.vacate((last > Index(0)).then_some(reason));
-            }
-            Outcome::Ended(_) => return false,
-        }
-        true
     }
 
     /// Waits as a newcomer, and creates the files of its member.
@@ -159,14 +129,14 @@ impl ZooKeeper {
         settings
     }
 
-    /// Returns why the member has ended, and the last index in its log.
-    async fn run_member(&self, file: &Ensemble) -> (Outcome, Index) {
+    /// Returns why the member has ended.
+    async fn run_member(&self, file: &Ensemble) -> ExitCause {
         let ZooKeeper { process, servers, .. } = self;
         let data = process.data().expect("the server has data by now");
         let terms = data.terms.clone().expect("ZooKeeper's servers keep their terms");
         let opened = match process.open(&data, self.prepare(file, &data)) {
             Ok(opened) => opened,
-            Err(ended) => return (Outcome::Ended(ended), Index(1)),
+            Err(error) => return error.into(),
         };
         let member = &opened.member.clone();
         let serving = async {
@@ -175,12 +145,12 @@ impl ZooKeeper {
         };
         let roster = Roster { member, servers, file };
         let duties = async { join(serving, roster.run()).await.0 };
-        let outcome = first(process.run(opened, duties), give_up(member.handle())).await;
-        (outcome, member.handle().status().last)
+        let unreached = async { process.joiner.await_failed_admission(member).await.into() };
+        first(process.run(opened, duties), unreached).await
     }
 
     /// Keeps each new ensemble with the member's files. After a reconfig, also declares it.
-    async fn follow_ensemble(&self, member: &SimMember, file: &Ensemble) -> Outcome {
+    async fn follow_ensemble(&self, member: &SimMember, file: &Ensemble) -> ExitCause {
         let Process { world, machine, .. } = &self.process;
         loop {
             sleep(TICK).await;

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::error::Error;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
@@ -14,7 +13,7 @@ use jangada::driver::{
 use jangada::host::{Host, HostEvent, HostIo, Mailbox, Readiness, StartedHost};
 use jangada::identity::{Boots, Moves, StateRecord};
 use jangada::raw::{Handle, InitialClusterState, Options, StateMachine, StepResult, Versions};
-use jangada::{NodeId, StopReason};
+use jangada::{NodeError, NodeId, StartError, StopReason};
 use jangada_net::visit::Visits;
 use jangada_net::{PeerMessage, Route, SendError};
 use jangada_raft::{Configuration, SoftState};
@@ -43,7 +42,7 @@ const SEGMENT_BYTES: u64 = 32 << 10;
 const MOVES_INTERVAL: Duration = Duration::from_millis(500);
 
 /// No fault of this runtime makes a disk fail.
-const DISK_WORKS: &str = "the disk works";
+pub(crate) const DISK_WORKS: &str = "the disk works";
 
 /// What a member is started with, like [`jangada::raw::Config`].
 pub(crate) struct Settings {
@@ -54,15 +53,6 @@ pub(crate) struct Settings {
     pub(crate) peers: PeerSettings,
     /// `None` for a member that opens no port.
     pub(crate) visits: Option<Visits>,
-}
-
-/// Why a member does not run.
-#[derive(Debug)]
-pub(crate) enum Ended {
-    /// It has stopped by itself, or has found that it did so before.
-    Stopped(StopReason),
-    /// It cannot be opened.
-    Failed(Box<dyn Error>),
 }
 
 /// A member that runs while [`Running::run`] is polled, and ends when it is dropped.
@@ -108,12 +98,6 @@ impl<T> Queue<T> {
     }
 }
 
-impl<E: Error + 'static> From<E> for Ended {
-    fn from(error: E) -> Ended {
-        Ended::Failed(Box::new(error))
-    }
-}
-
 fn now() -> Now {
     Clocks::default().now(now_us())
 }
@@ -124,12 +108,12 @@ pub(crate) fn open<M: StateMachine>(
     (network, machine, disk): (&Rc<Network>, Machine, &SimDisk),
     state_machine: M,
     rolled_back: impl Fn(NodeId) + 'static,
-) -> Result<(Running, Handle<M>), Ended> {
+) -> Result<(Running, Handle<M>), NodeError> {
     let (id, disk) = (settings.id, disk.handle());
     let ended = |reason| match reason {
-        ExitReason::Copy(witness) => Ended::Stopped(StopReason::ClonedDirectory { id, witness }),
-        ExitReason::Removed(id) => Ended::Stopped(StopReason::Removed(id)),
-        reason => reason.into(),
+        ExitReason::Copy(witness) => NodeError::Ended(StopReason::ClonedDirectory { id, witness }),
+        ExitReason::Removed(id) => NodeError::Start(StartError::Removed(id)),
+        reason => panic!("m{machine} cannot start: {reason}"),
     };
     let start = process_settings(&settings, Versions::of::<M>().encode());
     let mut recovery = runtime::recover(&disk, &start, None, &mut |_| {}).map_err(ended)?;

@@ -3,10 +3,13 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use jangada::NodeError;
 use jangada::raw::{Handle, InitialClusterState, MemberAddress};
 use jangada_net::TransportLimits;
 use jangada_net::handshake::NEWEST_VERSION;
-use jangada_ops::joining::{EventKind, Joiner, Journal, Policy, Reception, Verdict};
+use jangada_ops::joining::{
+    ExitCause, IfRemoved, Joiner, Journal, NextStep, Policy, Reception, holds_data,
+};
 use jangada_ops::{Application, LeaderCallRouter, LocalMember, Spawn, cluster_tasks};
 use jangada_sim::runtime::executor::{
     Machine, Scope, Spawner, first, now_us, random, sleep_between,
@@ -15,7 +18,7 @@ use jangada_sim::runtime::network::Listener;
 use jangada_sim::runtime::{PeerSettings, SimClock};
 
 use crate::ledger::{Command, Ledger, LedgerApplication};
-use crate::member::{self, Ended, Running, Settings};
+use crate::member::{self, DISK_WORKS, Running, Settings};
 use crate::watch::{SimSite, host, visits_of};
 use crate::world::{Data, Purpose, World, url_of};
 
@@ -38,15 +41,6 @@ pub(crate) struct Opened<A: Application = LedgerApplication> {
     pub(crate) router: LeaderCallRouter,
     running: Running,
     scope: Scope,
-}
-
-/// Why a member runs no more.
-#[derive(Debug)]
-pub(crate) enum Outcome {
-    Ended(Ended),
-    Verdict(Verdict),
-    /// No leader has ever reached it.
-    HasGivenUp,
 }
 
 impl Process {
@@ -82,15 +76,35 @@ impl Process {
             && self.world.at(self.machine, |server| server.purpose != Purpose::Stranger)
     }
 
-    /// Makes room for a new member. The old one's files are kept if there is a `reason`.
-    pub(crate) fn vacate(&self, reason: Option<String>) {
-        self.world.at(self.machine, |server| {
-            server.volume.data.take().inspect(|data| self.world.checks.release(data.id()));
-            server.volume.has_former |= reason.is_some();
-        });
-        if let Some(reason) = reason {
+    /// Carries out what follows the end of a member. Returns false if the server exits.
+    pub(crate) async fn after_stop(&self, cause: &ExitCause, if_removed: IfRemoved) -> bool {
+        match self.joiner.after_stop(cause, if_removed) {
+            NextStep::StandBy(rival) => self.joiner.stand_by(&rival).await,
+            NextStep::Restart => {}
+            NextStep::Rejoin => self.vacate(),
+            NextStep::Discard => self.discard(),
+            NextStep::Exit => return false,
+        }
+        true
+    }
+
+    /// Whether this server has a log that holds data.
+    pub(crate) fn holds_data(&self) -> bool {
+        self.data().is_some_and(|data| holds_data(&data.disk.handle()).expect(DISK_WORKS))
+    }
+
+    /// Makes room for a new member. The old one's files are kept if they hold data.
+    pub(crate) fn vacate(&self) {
+        if self.holds_data() {
             self.world.checks.count("set aside");
-            self.joiner.reception().journal().record(EventKind::SetAside, reason);
+            self.world.at(self.machine, |server| server.volume.has_former = true);
+        }
+        self.discard();
+    }
+
+    fn discard(&self) {
+        if let Some(data) = self.world.at(self.machine, |server| server.volume.data.take()) {
+            self.world.checks.release(data.id());
         }
     }
 
@@ -118,7 +132,7 @@ impl Process {
         }
     }
 
-    pub(crate) fn open(&self, data: &Data, settings: Settings) -> Result<Opened, Ended> {
+    pub(crate) fn open(&self, data: &Data, settings: Settings) -> Result<Opened, NodeError> {
         let (ledger, kind) = (Ledger::default(), self.world.kind);
         let application = |handle| LedgerApplication { ledger: ledger.clone(), handle, kind };
         let opened = self.open_with(data, settings, ledger.clone(), application)?;
@@ -133,7 +147,7 @@ impl Process {
         settings: Settings,
         state_machine: A::Machine,
         application: impl FnOnce(Handle<A::Machine>) -> A,
-    ) -> Result<Opened<A>, Ended> {
+    ) -> Result<Opened<A>, NodeError> {
         let (world, machine, cluster_id) = (Rc::clone(&self.world), self.machine, settings.cluster);
         let place = (&self.world.network, machine, &data.disk);
         let rolled_back = move |witness| world.checks.rolled_back(&world, machine, witness);
@@ -149,8 +163,8 @@ impl Process {
     pub(crate) async fn run<A: Application>(
         &self,
         opened: Opened<A>,
-        duties: impl Future<Output = Outcome>,
-    ) -> Outcome {
+        duties: impl Future<Output = ExitCause>,
+    ) -> ExitCause {
         let Opened { member, mut router, mut running, scope } = opened;
         let spawner = scope.spawner();
         let spawn: Spawn = Rc::new(move |task| {
@@ -158,20 +172,20 @@ impl Process {
         });
         cluster_tasks(&member, &SimClock, &spawn, &mut router).into_iter().for_each(&*spawn);
         spawn(router.into_task(member.handle().clone(), Rc::clone(&spawn)));
-        let stopped = async { Outcome::Ended(Ended::Stopped(running.run().await)) };
-        let watched = async { Outcome::Verdict(self.joiner.watch(&member).await) };
+        let stopped = async { ExitCause::Node(NodeError::Ended(running.run().await)) };
+        let watched = async { ExitCause::Verdict(self.joiner.watch(&member).await) };
         let served = async {
             match self.joiner.check_start(&member).await {
                 Ok(()) => duties.await,
-                Err(verdict) => Outcome::Verdict(verdict),
+                Err(verdict) => ExitCause::Verdict(verdict),
             }
         };
         first(stopped, first(watched, served)).await
     }
 
     /// Checks why a member has ended, and closes its files.
-    pub(crate) fn close(&self, outcome: &Outcome) {
-        self.world.checks.ended(&self.world, self.machine, outcome);
+    pub(crate) fn close(&self, cause: &ExitCause) {
+        self.world.checks.ended(&self.world, self.machine, cause);
         self.close_files();
     }
 

@@ -9,6 +9,7 @@
 //! | without data, a *newcomer* | all declared servers | found a cluster (`founding.rs`) |
 //! | that leads | those without a connected member | admit a newcomer (`reconcile.rs`) |
 //! | that is any member | the same | learn that it must not go on (`watch.rs`) |
+//! | whose member has stopped | | set its data aside, and join again (`rejoin.rs`) |
 //!
 //! All of this reads time from a [`Runtime`] and reaches other servers through a [`Site`], so the
 //! simulator runs it too. What differs between the two servers is their [`Policy`].
@@ -27,6 +28,7 @@ mod founding;
 mod history;
 mod reception;
 mod reconcile;
+mod rejoin;
 mod tcp;
 mod watch;
 
@@ -38,6 +40,7 @@ pub use founding::{Arrival, Census, Obstacle};
 pub use history::History;
 pub use reception::{Admission, Holdings, Introduction, Newcomer, Occupant, Reception, Source};
 pub use reconcile::reconciler;
+pub use rejoin::{ExitCause, IfRemoved, NextStep, holds_data};
 use serde::{Deserialize, Serialize};
 pub use tcp::TcpSite;
 pub use watch::{Rival, Verdict};

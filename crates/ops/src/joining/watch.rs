@@ -61,6 +61,9 @@ pub enum Verdict {
     /// server must [stand by](Joiner::stand_by).
     #[error(transparent)]
     Contested(Box<Rival>),
+    /// Its founding or its admission [has failed](Joiner::await_failed_admission).
+    #[error("no leader has reached this new member")]
+    Unreached,
 }
 
 /// Another history that was found on a declared server.

@@ -43,7 +43,7 @@ use jangada_etcd::{ApiService, Settings};
 use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
 use jangada_ops::audit::AuditLog;
-use jangada_ops::joining::{EventKind, Joiner, Rival, Verdict};
+use jangada_ops::joining::{ExitCause, IfRemoved, Joiner, NextStep, Rival, Verdict};
 use jangada_ops::traces::Tracer;
 use jangada_ops::{LocalMemberOptions, Metrics, Startup, TokioRuntime, broken, names};
 use jangada_store::{
@@ -134,44 +134,53 @@ fn run_members(
     audit_log: Option<&AuditLog>,
     tracer: Option<&Tracer>,
 ) -> Result<(), RunError> {
-    use {NodeError::Ended, StopReason::Removed, StopReason::Wiped};
     config.read_members_file()?;
     let joiner = joining::joiner(&config, audit_log)?;
     let mut rival = None;
     loop {
         let joining = joiner.as_ref().map(|joiner| (joiner, rival.take()));
-        let Err(error) = run_member(config.clone(), joining, audit_log.cloned(), tracer.cloned())
-        else {
-            tracing::info!("stopped");
-            return Ok(());
-        };
-        let has_left = match &error {
-            RunError::Verdict(Verdict::Contested(other)) => {
-                rival = Some(*other.clone());
-                continue;
+        let cause = match run_member(config.clone(), joining, audit_log.cloned(), tracer.cloned()) {
+            Ok(()) => {
+                tracing::info!("stopped");
+                return Ok(());
             }
-            RunError::Node(Ended(Removed(_))) | RunError::Verdict(Verdict::Removed(_)) => true,
-            RunError::Node(Ended(Wiped { .. }) | NodeError::Start(StartError::Removed(_)))
-            | RunError::Verdict(Verdict::Outdated(_)) => false,
-            _ => return Err(error),
+            Err(RunError::Node(error)) => ExitCause::Node(error),
+            Err(RunError::Verdict(verdict)) => ExitCause::Verdict(verdict),
+            Err(error) => return Err(error),
         };
-        config.read_members_file()?;
-        if let Some(joiner) = joiner.as_ref().filter(|_| config.own().is_ok()) {
-            let reason = match error {
-                RunError::Verdict(verdict) => verdict.to_string(),
-                _ => "this member has been removed".to_owned(),
-            };
-            let text = format!("{reason}, but its server is declared; joining as a new member");
-            joiner.reception().journal().record(EventKind::SetAside, text);
-            joining::vacate(&config)?;
-        } else if has_left {
-            // It has stopped as intended, so that is no error.
+        let Some(joiner) = &joiner else { return exit(cause) };
+
+        // Only a server that is still declared moves its data, so an unreadable file moves none.
+        let file = config.read_members_file();
+        let is_declared = file.is_ok() && config.own().is_ok();
+        let if_removed = if is_declared { IfRemoved::Rejoin } else { IfRemoved::Exit };
+        match joiner.after_stop(&cause, if_removed) {
+            NextStep::StandBy(other) => rival = Some(*other),
+            NextStep::Restart => {}
+            NextStep::Rejoin | NextStep::Discard => joining::vacate(&config)?,
+            NextStep::Exit => {
+                exit(cause)?;
+                return Ok(file?);
+            }
+        }
+    }
+}
+
+/// The result of a server that ends with its member.
+fn exit(cause: ExitCause) -> Result<(), RunError> {
+    let error = match cause {
+        ExitCause::Node(error) => RunError::Node(error),
+        ExitCause::Verdict(verdict) => RunError::Verdict(verdict),
+    };
+    match error {
+        // It has stopped as intended, so that is no error.
+        RunError::Node(NodeError::Ended(StopReason::Removed(_)))
+        | RunError::Verdict(Verdict::Removed(_)) => {
             tracing::warn!("the member has been permanently removed from the cluster");
             eprintln!("jangada: {error}");
-            return Ok(());
-        } else {
-            return Err(error);
+            Ok(())
         }
+        _ => Err(error),
     }
 }
 

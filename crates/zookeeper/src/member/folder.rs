@@ -15,7 +15,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use jangada::wal::{FileDisk, Wal};
-use jangada_ops::joining::Admission;
+use jangada_ops::joining::{Admission, holds_data};
 use serde::{Deserialize, Serialize};
 
 use super::RunError;
@@ -174,10 +174,14 @@ impl Folder {
         save().map_err(|error: io::Error| self.unusable(error))
     }
 
-    /// Makes this server a newcomer by renaming `member` to `member.former`. Any older
-    /// `member.former` is deleted.
-    pub(crate) fn set_aside(&self) -> Result<(), RunError> {
-        self.rename_member(&self.former())
+    /// Makes this server a newcomer. If its log holds data, `member` is renamed to `member.former`,
+    /// and any older `member.former` is deleted.
+    pub(crate) fn vacate(&self) -> Result<(), RunError> {
+        let log = FileDisk::read_only(self.log()).map_err(|error| self.unusable(error))?;
+        match holds_data(&log).map_err(|error| self.unusable(error))? {
+            true => self.rename_member(&self.former()),
+            false => self.discard(),
+        }
     }
 
     /// Makes this server a newcomer whose data is all in ZooKeeper's files, so that nothing here

@@ -16,7 +16,7 @@
 //!    3, just as if the server had lost its disk (`roster.rs`).
 //!
 //! A founding can fail halfway. Its members then find no leader, and become newcomers again
-//! (`tasks.rs`).
+//! (`Joiner::await_failed_admission`).
 
 use std::cmp::Reverse;
 use std::io;

@@ -33,11 +33,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 pub use application::TreeApplication;
+use jangada::NodeId;
 use jangada::raw::{Handle, NodeMetrics};
-use jangada::{NodeError, NodeId};
 use jangada_listen::Limiter;
 use jangada_ops::audit::AuditLog;
 use jangada_ops::backup::BackupError;
+use jangada_ops::joining::ExitCause;
 use jangada_ops::{LocalMember, Metrics, Runtime, TokioRuntime};
 use jangada_tls::{PeerSecurity, TlsError};
 
@@ -92,9 +93,9 @@ pub enum RunError {
     /// A key store cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The library cannot open or run the member.
+    /// The member cannot be opened, or cannot go on.
     #[error(transparent)]
-    Node(#[from] NodeError),
+    Stopped(#[from] ExitCause),
     /// The operating system has refused a resource.
     #[error("the operating system refused a resource: {0}")]
     System(#[from] io::Error),

@@ -9,7 +9,7 @@ use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use jangada::{Index, Term};
+use jangada::Term;
 use jangada_ops::backup::{BackupSettings, Repository, State, Subject, run_schedule};
 use jangada_ops::timestamp::unix_ms;
 use jangada_ops::{Cluster, Runtime, TokioRuntime};
@@ -32,10 +32,6 @@ const WAITING_TICK: Duration = Duration::from_millis(10);
 /// For how many election timeouts a member keeps its clients without a leader. An election takes
 /// milliseconds, or up to two timeouts if the old leader has vanished without a sign.
 const LEADERLESS_TIMEOUTS: u32 = 2;
-
-/// After how many election timeouts a new member without any entry becomes a newcomer again. The
-/// wait gives the other founders time to start.
-const FOUNDING_TIMEOUTS: u32 = 10;
 
 /// The most deletions of containers and TTL nodes in flight.
 const COLLECTED_MAX: usize = 1024;
@@ -286,18 +282,5 @@ pub(crate) async fn follow_ensemble(
         } else if has_moved {
             return;
         }
-    }
-}
-
-/// Returns if this member has neither an entry nor a leader after [`FOUNDING_TIMEOUTS`], and
-/// otherwise never. Such a member's founding or admission has failed, and the server loses nothing
-/// by becoming a newcomer again.
-pub(crate) async fn await_failed_admission(context: &Context) {
-    tokio::time::sleep(FOUNDING_TIMEOUTS * context.config.election_timeout).await;
-    if context
-        .handle()
-        .with_status(|status| status.last > Index(0) || status.soft_state.leader.is_some())
-    {
-        std::future::pending().await
     }
 }

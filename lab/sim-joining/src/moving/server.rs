@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use futures_util::future::{FutureExt, join};
-use jangada::Index;
 use jangada_listen::{Limiter, Limits};
-use jangada_ops::joining::Holdings;
+use jangada_ops::joining::{ExitCause, Holdings, IfRemoved};
 use jangada_ops::{Cluster, Runtime};
 use jangada_sim::runtime::SimClock;
 use jangada_sim::runtime::executor::{Spawner, first, random, sleep, sleep_between};
@@ -20,10 +19,9 @@ use jangada_zookeeper::wire::{Put, op, put_create};
 use jangada_zookeeper::{Machine, RunError};
 
 use super::checks;
-use crate::ensemble::{ZooKeeper, give_up};
+use crate::ensemble::ZooKeeper;
 use crate::folders::Folders;
-use crate::member::Ended;
-use crate::process::{Outcome, Process, WRITE_US};
+use crate::process::{Process, WRITE_US};
 use crate::seat::{Seat, TreeMember};
 use crate::world::{Data, World};
 
@@ -75,13 +73,10 @@ impl Server {
                 }
                 None => self.join().await?,
             };
-            let (outcome, last) = self.run_member(&identity, tree).await;
-            tracing::info!("the member ends: {outcome:?}");
-            if let Outcome::Ended(Ended::Failed(error)) = outcome {
-                panic!("m{machine} cannot go on: {error}");
-            }
+            let cause = self.run_member(&identity, tree).await;
+            tracing::info!("the member ends: {cause:?}");
             process.close_files();
-            if !self.base.goes_on(outcome, last).await {
+            if !process.after_stop(&cause, IfRemoved::Rejoin).await {
                 return Ok(());
             }
         }
@@ -102,8 +97,8 @@ impl Server {
         Ok((identity, tree))
     }
 
-    /// Returns why the member has ended, and the last index in its log.
-    async fn run_member(&self, identity: &Identity, tree: Option<FirstTree>) -> (Outcome, Index) {
+    /// Returns why the member has ended.
+    async fn run_member(&self, identity: &Identity, tree: Option<FirstTree>) -> ExitCause {
         let Server { base: base @ ZooKeeper { process, servers, .. }, file, files } = self;
         let data = process.data().expect("the server has data by now");
         let service = Shared::new(Settings::default(), random());
@@ -113,7 +108,7 @@ impl Server {
         let application = |handle| TreeApplication::new(service, handle, None);
         let opened = match process.open_with(&data, settings, tree_machine, application) {
             Ok(opened) => opened,
-            Err(ended) => return (Outcome::Ended(ended), Index(1)),
+            Err(error) => return error.into(),
         };
         let member = &opened.member.clone();
         self.seat(|seat| seat.member = Some(member.clone()));
@@ -137,8 +132,8 @@ impl Server {
         };
         // Each `first` holds its futures several times over, which no stack could take.
         let running = Box::pin(process.run(opened, Box::pin(duties)));
-        let outcome = first(running, give_up(member.handle())).await;
-        (outcome, member.handle().status().last)
+        let unreached = async { process.joiner.await_failed_admission(member).await.into() };
+        first(running, unreached).await
     }
 
     /// Returns true once `--hand-back` runs, and false once the tree is `closed`.

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use jangada::wal::Wal;
+use jangada_ops::joining::holds_data;
 
 use crate::config::{Config, default_wal_dir};
 use crate::member::RunError;
@@ -41,7 +42,7 @@ pub(in crate::member) fn vacate(config: &Config) -> Result<(), RunError> {
     let directories = config.open_directories()?;
     config.check_restored()?;
     let holds_data = match Wal::exists(&directories.log)? {
-        true => !jangada::wal::is_unused(&directories.log)?,
+        true => holds_data(&directories.log)?,
         false => config.store_file().exists(),
     };
     // The log goes first. A store without it still counts as data at the next attempt.
