@@ -382,6 +382,15 @@ mutants:
     before: self.reception.vouch_for(server, history.member);
     after: self.reception.vouch_for(server, 0);
 
+- name: new_member_forgets_its_admission
+  bug: A new member restarts before it has any entry, and refuses its leader for ever
+  find: cargo test-lab --test sim_joining restarts_without_entries
+  prints: the cluster settles
+  edits:
+  - file: crates/ops/src/joining/start.rs
+    before: state.joined_members = bytes.to_vec()
+    after: state.joined_members = bytes[..0].to_vec()
+
 - name: write_overtakes_a_lost_one
   bug: A pipelined write is applied although one before it was lost
   find: jangada sim --seed 0 --world zookeeper --members 3

@@ -16,8 +16,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use jangada::NodeId;
 use jangada::net::{ConnectionClass, Peer, PeerListener};
-use jangada::raw::{self, Inbox, InitialClusterState, Opened, PeerTransport, QueueFull};
+use jangada::raw::{self, Inbox, Opened, PeerTransport, QueueFull};
 use jangada_listen::{ConnectionSlot, Limiter, Limits, Security, Server, ShutdownSignal};
 use jangada_ops::audit::AuditLog;
 use jangada_ops::joining::{ExitCause, Holdings, IfRemoved, NextStep, Rival, Source};
@@ -367,22 +368,16 @@ fn open(
     election_port: Option<PeerListener>,
 ) -> Result<Opened<Machine>, RunError> {
     let Context { config, servers, .. } = &**context;
-    let admission = &identity.admission;
-    let mut node =
-        raw::Config::join(&admission.members, folder.log()).expect("an admission names its member");
-    if identity.terms.is_founder {
-        node.initial_cluster_state = InitialClusterState::Bootstrap;
-    }
-    // The others know this server by its line in the ensemble, and its own file may say `0.0.0.0`.
-    let own =
-        identity.ensemble().servers.get(&config.id).or(config.ensemble.servers.get(&config.id));
-    node.advertised = own.map(|own| servers.peer_url(own)).into_iter().collect();
-    let others =
-        [&config.ensemble, identity.ensemble()].into_iter().flat_map(|ensemble| &ensemble.servers);
-    node.seeds = others
-        .filter(|(id, _)| **id != config.id)
-        .map(|(_, server)| servers.peer_url(server))
-        .collect();
+    let start = servers.start(&config.ensemble, &identity.admission.members, &identity.terms);
+    let mut node = raw::Config {
+        cluster: start.cluster,
+        members: start.members,
+        seeds: start.seeds,
+        advertised: start.advertised,
+        initial_cluster_state: start.initial_cluster_state,
+        peer_keys: start.peer_keys,
+        ..raw::Config::new(NodeId(start.member), [], folder.log())
+    };
     match bind_own(config, |own| own.peer_port)? {
         Some(socket) => {
             let peer_port = PeerListener { socket: socket.into(), secured: servers.has_tls };

@@ -1,19 +1,23 @@
 //! The life of `jangada server` with `--initial-cluster-state auto`, as in its `member` module.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join;
 use jangada::NodeId;
-use jangada::raw::InitialClusterState;
+use jangada::identity::{LogStatus, StateRecord};
+use jangada::raw::{InitialClusterState, MemberAddress};
 use jangada_net::{MemberInfo, MemberList};
 use jangada_ops::Cluster;
 use jangada_ops::joining::{
-    Arrival, Declaration, Declared, ExitCause, Holdings, IfRemoved, Policy, Source, reconciler,
+    Arrival, Declaration, Declared, ExitCause, Holdings, IfRemoved, Policy, Source, Start,
+    forget_joined_members, reconciler,
 };
 use jangada_sim::runtime::executor::{Spawner, first, random, sleep};
 
 use crate::ledger::Command;
+use crate::member::DISK_WORKS;
 use crate::process::{Process, SimMember, propose};
 use crate::watch::FILE_INTERVAL;
 use crate::world::{Data, World, url_of};
@@ -49,8 +53,11 @@ fn read_file(process: &Process) -> Option<Declared> {
 
 async fn run_members(process: &Process) {
     loop {
-        let arrival = if process.holds_data() { None } else { Some(wait(process).await) };
-        let cause = run_member(process, arrival).await;
+        let (start, received) = match process.holds_data() {
+            true => (restart(process), None),
+            false => wait(process).await,
+        };
+        let cause = run_member(process, start, received).await;
         process.close(&cause);
 
         let is_declared = read_file(process).is_some();
@@ -61,8 +68,9 @@ async fn run_members(process: &Process) {
     }
 }
 
-/// Waits as a newcomer, and creates the files of its member.
-async fn wait(process: &Process) -> InitialClusterState {
+/// Waits as a newcomer, and creates the files of its member. Also returns the member list of its
+/// admission, unless it founds the cluster.
+async fn wait(process: &Process) -> (Start, Option<MemberList>) {
     let Process { world, machine, joiner, .. } = process;
     process.vacate();
     let holdings = || Holdings {
@@ -73,8 +81,9 @@ async fn wait(process: &Process) -> InitialClusterState {
     };
     match joiner.wait(holdings).await.expect("the simulator has random numbers") {
         Arrival::Admitted(admission) => {
-            process.create(Data::new(admission.members, None));
-            InitialClusterState::Join
+            let start = Start::admitted(&admission.members).expect("the list has its member");
+            process.create(Data::new(admission.members.clone(), None));
+            (start, Some(admission.members))
         }
         Arrival::Founds(census) => {
             world.checks.founded(world, *machine, &census);
@@ -84,37 +93,50 @@ async fn wait(process: &Process) -> InitialClusterState {
                 addresses: vec![url_of(*machine)],
             };
             let (cluster, member, members) = (random(), Some(own.id), vec![own]);
-            process.create(Data::new(
-                MemberList { cluster, member, members, ..MemberList::default() },
-                None,
-            ));
-            InitialClusterState::Bootstrap
+            let list = MemberList { cluster, member, members, ..MemberList::default() };
+            let mut start = Start::admitted(&list).expect("the list has its member");
+            start.initial_cluster_state = InitialClusterState::Bootstrap;
+            process.create(Data::new(list, None));
+            (start, None)
         }
     }
 }
 
-/// `arrival` is set at a member's first start. Later it knows only its log and the file.
-async fn run_member(process: &Process, arrival: Option<InitialClusterState>) -> ExitCause {
-    let data = process.data().expect("the server has data by now");
-    let mut settings = process.settings(&data);
+/// What the IDs in its log and the declared servers tell a member that has run before.
+fn restart(process: &Process) -> Start {
+    let data = process.data().expect("the server has data");
     let own = read_file(process);
-    settings.advertised = own.map_or_else(|| vec![url_of(process.machine)], |own| own.peer_urls);
-    match arrival {
-        Some(state) => settings.peers.initial_cluster_state = state,
-        None => {
-            let Declaration(servers) = process.joiner.reception().declaration();
-            settings.peers.seeds =
-                servers.into_iter().flat_map(|server| server.peer_urls).collect();
-            settings.peers.members.retain(|member| member.id == data.id());
-            settings.peers.members[0].addresses.clone_from(&settings.advertised);
-            settings.peers.peer_keys.clear();
-        }
+    let advertised = own.map_or_else(|| vec![url_of(process.machine)], |own| own.peer_urls);
+    let Declaration(servers) = process.joiner.reception().declaration();
+    Start {
+        cluster: data.members.cluster,
+        member: data.id().0,
+        members: vec![MemberAddress { id: data.id(), addresses: advertised.clone() }],
+        seeds: servers.into_iter().flat_map(|server| server.peer_urls).collect(),
+        advertised,
+        initial_cluster_state: InitialClusterState::Join,
+        peer_keys: BTreeMap::new(),
     }
+}
+
+/// Returns why the member has ended.
+async fn run_member(
+    process: &Process,
+    mut start: Start,
+    received: Option<MemberList>,
+) -> ExitCause {
+    let data = process.data().expect("the server has data by now");
+    let log = if process.holds_data() { LogStatus::Present } else { LogStatus::Absent };
+    let record = StateRecord::open(data.disk.handle(), log).expect(DISK_WORKS);
+    start.keep_joined_members(&record, received);
+
+    let settings = process.settings(&data, start);
     let mut opened = match process.open(&data, settings) {
         Ok(opened) => opened,
         Err(error) => return error.into(),
     };
     let member = &opened.member.clone();
+    let record = opened.record();
     let reconciler = reconciler(member, process.joiner.clone(), &mut opened.router);
     let serving = async {
         let publish_name = async || {
@@ -125,6 +147,7 @@ async fn run_member(process: &Process, arrival: Option<InitialClusterState>) -> 
             while !publish(process, member, true).await {
                 sleep(PUBLISH_RETRY).await;
             }
+            forget_joined_members(member.clone(), record).await;
         };
         join(process.serve(member), publishing).await.0
     };

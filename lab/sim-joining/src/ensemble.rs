@@ -5,7 +5,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join;
-use jangada::raw::InitialClusterState;
 use jangada_ops::joining::{Arrival, ExitCause, Holdings, IfRemoved, Source};
 use jangada_sim::runtime::SimClock;
 use jangada_sim::runtime::executor::{Spawner, first, sleep};
@@ -18,7 +17,7 @@ use crate::ledger::Command;
 use crate::member::Settings;
 use crate::process::{Process, SimMember, propose};
 use crate::watch::SimSite;
-use crate::world::{Data, File, List, Name, World, machine_at, url_of};
+use crate::world::{Data, File, List, World, machine_at};
 
 /// How often a member looks at its ensemble.
 const TICK: Duration = Duration::from_millis(100);
@@ -115,17 +114,8 @@ impl ZooKeeper {
         let ZooKeeper { process, servers, .. } = self;
         let terms = data.terms.as_ref().expect("ZooKeeper's servers keep their terms");
         servers.declare_at_start(file, &terms.ensemble);
-        let mut settings = process.settings(data);
-        if terms.is_founder {
-            settings.peers.initial_cluster_state = InitialClusterState::Bootstrap;
-        }
-        let (stored, listed) = (file_of(&terms.ensemble).list, file_of(file).list);
-        let own = Name::from(servers.own);
-        settings.advertised =
-            stored.get(&own).or(listed.get(&own)).map(|at| url_of(*at)).into_iter().collect();
-        let others = listed.iter().chain(&stored).filter(|(name, _)| **name != own);
-        settings.peers.seeds = others.map(|(_, machine)| url_of(*machine)).collect();
-        settings.visits.take_if(|_| listed.is_empty());
+        let mut settings = process.settings(data, servers.start(file, &data.members, terms));
+        settings.visits.take_if(|_| file_of(file).list.is_empty());
         settings
     }
 

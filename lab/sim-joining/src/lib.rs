@@ -15,8 +15,11 @@
 //! | `checks` | what must hold, and the mistakes that excuse a loss |
 //! | `folders`, `seat` | ZooKeeper's files in memory, and the other state of `move` |
 //! | `moving` | the servers, the operator and the checks of `move` |
+//! | [`histories`] | scripted runs |
 //! | `report` | a run, and the state of its servers at a failure |
 //! | `watch` | visits, and the part of [`joining`] that the servers of the other worlds run |
+
+pub mod histories;
 
 mod checks;
 mod declared;

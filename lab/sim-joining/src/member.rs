@@ -60,7 +60,7 @@ pub(crate) struct Running {
     host: Host,
     io: Io,
     boots: Option<Boots>,
-    record: StateRecord<DiskHandle>,
+    pub(crate) record: StateRecord<DiskHandle>,
     _scope: Scope,
 }
 

@@ -3,14 +3,16 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use jangada::NodeError;
-use jangada::raw::{Handle, InitialClusterState, MemberAddress};
+use jangada::identity::StateRecord;
+use jangada::raw::Handle;
+use jangada::{NodeError, NodeId};
 use jangada_net::TransportLimits;
 use jangada_net::handshake::NEWEST_VERSION;
 use jangada_ops::joining::{
-    ExitCause, IfRemoved, Joiner, Journal, NextStep, Policy, Reception, holds_data,
+    ExitCause, IfRemoved, Joiner, Journal, NextStep, Policy, Reception, Start, holds_data,
 };
 use jangada_ops::{Application, LeaderCallRouter, LocalMember, Spawn, cluster_tasks};
+use jangada_sim::DiskHandle;
 use jangada_sim::runtime::executor::{
     Machine, Scope, Spawner, first, now_us, random, sleep_between,
 };
@@ -41,6 +43,13 @@ pub(crate) struct Opened<A: Application = LedgerApplication> {
     pub(crate) router: LeaderCallRouter,
     running: Running,
     scope: Scope,
+}
+
+impl<A: Application> Opened<A> {
+    /// The record of the member's own state.
+    pub(crate) fn record(&self) -> StateRecord<DiskHandle> {
+        self.running.record.clone()
+    }
 }
 
 impl Process {
@@ -108,22 +117,19 @@ impl Process {
         }
     }
 
-    /// The settings of a member that joins the members in its admission.
-    pub(crate) fn settings(&self, data: &Data) -> Settings {
-        let members = data.members.members.iter();
+    /// The settings of the member that has this `data`.
+    pub(crate) fn settings(&self, data: &Data, start: Start) -> Settings {
         Settings {
-            cluster: data.members.cluster,
-            id: data.id(),
-            advertised: Vec::new(),
+            cluster: start.cluster,
+            id: NodeId(start.member),
+            advertised: start.advertised,
             peers: PeerSettings {
                 listens_at: Some(url_of(self.machine)),
-                members: members
-                    .map(|it| MemberAddress { id: it.id, addresses: it.addresses.clone() })
-                    .collect(),
-                initial_cluster_state: InitialClusterState::Join,
-                seeds: Vec::new(),
+                members: start.members,
+                initial_cluster_state: start.initial_cluster_state,
+                seeds: start.seeds,
                 key: Arc::clone(&data.key),
-                peer_keys: data.members.keys.clone(),
+                peer_keys: start.peer_keys,
                 wire: NEWEST_VERSION,
                 limits: TransportLimits::default(),
             },

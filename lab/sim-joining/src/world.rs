@@ -225,6 +225,16 @@ impl World {
         drop(process);
     }
 
+    /// Like [`World::kill`], but the disk also loses writes that were not synced.
+    pub(crate) fn lose_power(&self, machine: Machine, down_us: u64) {
+        tracing::info!("m{machine} loses power");
+        if let Some(data) = self.at(machine, |server| server.volume.data.clone()) {
+            executor::with(|run| data.disk.lose_power(&mut run.choices, &mut |_, _| false));
+        }
+        self.network.set_power(NodeId(machine), false);
+        self.kill(machine, down_us);
+    }
+
     /// Ends all faults, and holds further ones back; or lets them happen again.
     pub(crate) fn set_calm(&self, is_calm: bool) {
         executor::with(|run| run.is_calm = is_calm);
@@ -278,12 +288,7 @@ impl World {
             tracing::info!("the process on m{machine} is killed");
             self.kill(machine, lasts_us);
         } else if inject(Fault::PowerLost) {
-            tracing::info!("m{machine} loses power");
-            if let Some(data) = self.at(machine, |server| server.volume.data.clone()) {
-                executor::with(|run| data.disk.lose_power(&mut run.choices, &mut |_, _| false));
-            }
-            self.network.set_power(NodeId(machine), false);
-            self.kill(machine, lasts_us);
+            self.lose_power(machine, lasts_us);
         } else if inject(Fault::ClusterKilled) {
             tracing::info!("all processes are killed");
             running.iter().for_each(|machine| self.kill(*machine, between((0, lasts_us))));

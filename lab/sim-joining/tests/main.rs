@@ -3,7 +3,7 @@
 use jangada_sim::run::sweep::Next;
 use jangada_sim::run::tasks::HAPPENED;
 use jangada_sim::{Plan, Scenario, Seed, SweepOptions, sweep};
-use jangada_sim_joining::{EnsembleScenario, JoiningScenario, MoveScenario};
+use jangada_sim_joining::{EnsembleScenario, JoiningScenario, MoveScenario, histories};
 
 const WORLDS: [&dyn Scenario; 3] = [&JoiningScenario, &EnsembleScenario, &MoveScenario];
 
@@ -32,6 +32,15 @@ fn no_write_is_lost_on_the_way_from_zookeeper_and_back() {
     let events =
         ["gives damaged files up", "loses a sender", "crashes in a folder", "folders handed back"];
     holds(&MoveScenario, 20, &events);
+}
+
+#[test]
+fn a_new_member_that_restarts_without_entries_accepts_its_leader() {
+    for seed in 0..3 {
+        let plan = Plan { seed: Seed::Number(seed), ..Plan::default() };
+        let run = histories::power_loss_after_admission(&plan);
+        run.unwrap_or_else(|failure| panic!("{}", failure.reason));
+    }
 }
 
 #[test]

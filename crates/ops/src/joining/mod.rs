@@ -7,6 +7,7 @@
 //! | a server | visits | and may |
 //! |---|---|---|
 //! | without data, a *newcomer* | all declared servers | found a cluster (`founding.rs`) |
+//! | that was admitted | | restart before its log names the members (`start.rs`) |
 //! | that leads | those without a connected member | admit a newcomer (`reconcile.rs`) |
 //! | that is any member | the same | learn that it must not go on (`watch.rs`) |
 //! | whose member has stopped | | set its data aside, and join again (`rejoin.rs`) |
@@ -29,6 +30,7 @@ mod history;
 mod reception;
 mod reconcile;
 mod rejoin;
+mod start;
 mod tcp;
 mod watch;
 
@@ -42,6 +44,7 @@ pub use reception::{Admission, Holdings, Introduction, Newcomer, Occupant, Recep
 pub use reconcile::reconciler;
 pub use rejoin::{ExitCause, IfRemoved, NextStep, holds_data};
 use serde::{Deserialize, Serialize};
+pub use start::{Start, forget_joined_members};
 pub use tcp::TcpSite;
 pub use watch::{Rival, Verdict};
 

@@ -15,8 +15,8 @@ use std::path::Path;
 
 use jangada::raw::InitialClusterState;
 use jangada_kv::VALUES_FOLDER;
+use jangada_ops::joining::Start;
 
-use super::Start;
 use super::restore::{Restoration, create_log, import_store, partial_store};
 use crate::config::{Config, ConfigError, Directories, default_wal_dir};
 use crate::etcd_file::file::{Check, SnapshotFile, is_database};

@@ -8,9 +8,9 @@ use jangada::net::{
 };
 use jangada::raw::{InitialClusterState, MemberAddress};
 use jangada::wal::Identity;
+use jangada_ops::joining::Start;
 
-use super::start::Start;
-use super::{RunError, texts};
+use super::{RunError, start, texts};
 use crate::config::cluster::{remove_equivalent, same_addresses};
 use crate::config::{Config, MemberId, Url};
 
@@ -106,7 +106,7 @@ pub(super) fn join(
         }
         // The cluster has listed this member, and will connect to it.
         (Err(_), Some(earlier)) if !is_founder(earlier.member) => {
-            return Ok((Start::of_log(config, earlier), None));
+            return Ok((start::of_log(config, earlier), None));
         }
         (Err(error), _) => return Err(JoinError::Inquiry(error).into()),
     };
@@ -117,7 +117,7 @@ pub(super) fn join(
     let start = match (match_member_list(config, member_list.clone()), earlier.filter(is_listed)) {
         (Ok(start), _) => start,
         // Members have moved since that start.
-        (Err(_), Some(earlier)) => Start::of_log(config, earlier),
+        (Err(_), Some(earlier)) => start::of_log(config, earlier),
         (Err(error), None) => {
             return Err(unknown.map_or(error, |inquiry| JoinError::Inquiry(inquiry).into()));
         }

@@ -14,7 +14,6 @@ mod compaction;
 mod consul;
 mod forced;
 mod join;
-mod joined_members;
 mod joining;
 mod layout;
 mod machine;
@@ -43,7 +42,7 @@ use jangada_etcd::{ApiService, Settings};
 use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
 use jangada_ops::audit::AuditLog;
-use jangada_ops::joining::{ExitCause, IfRemoved, Joiner, NextStep, Rival, Verdict};
+use jangada_ops::joining::{ExitCause, IfRemoved, Joiner, NextStep, Rival, Start, Verdict};
 use jangada_ops::traces::Tracer;
 use jangada_ops::{LocalMemberOptions, Metrics, Startup, TokioRuntime, broken, names};
 use jangada_store::{
@@ -58,7 +57,6 @@ use consul::ConsulFront;
 use join::JoinError;
 use joining::Outcome;
 pub use restore::{Restoration, Restored, restore};
-pub(crate) use start::Start;
 pub use start::has_data;
 
 /// Why a member failed to start, or stopped by itself.
@@ -247,14 +245,8 @@ fn run_member(
     // Holds the locks until the member has stopped.
     let directories = existing.map_or_else(|| config.open_directories(), Ok)?;
     let disk = directories.log.clone();
-    {
-        // The library opens the record again, so this instance must be dropped first.
-        let record = open_record(&config, &disk, has_log)?;
-        if let Some(member_list) = member_list {
-            joined_members::save(&record, member_list, start.member);
-        }
-        joined_members::restore(&record, &mut start);
-    }
+    // The library opens the record again, so this instance must not outlive the statement.
+    start.keep_joined_members(&open_record(&config, &disk, has_log)?, member_list);
     let metrics = Arc::new(Metrics::new(config.warning_unary_request, config.warning_apply));
     let store_metrics = Arc::new(jangada_store::Metrics::default());
     let others = || !config.force_new_cluster && start::others_hold_the_state(&disk, start.member);
@@ -350,8 +342,8 @@ fn find_start(
     security: &dyn Security,
 ) -> Result<(Start, Option<MemberList>), RunError> {
     match owner {
-        Some(found) if has_log => Ok((Start::of_log(config, found), None)),
-        _ if config.cluster_state == ClusterState::New => Ok((Start::first(config)?, None)),
+        Some(found) if has_log => Ok((start::of_log(config, found), None)),
+        _ if config.cluster_state == ClusterState::New => Ok((start::first(config)?, None)),
         unused => join::join(config, security, unused),
     }
 }

@@ -19,8 +19,9 @@ use jangada::raft::{Configuration, HardState, Index, LogId, Term};
 use jangada::raw::Membership;
 use jangada::wal::{Identity, LogReset, Options, Wal};
 use jangada_kv::{Import, ImportMetadata, Imported, REVISION_MAX};
+use jangada_ops::joining::Start;
 
-use super::{CleanShutdown, Start};
+use super::{CleanShutdown, start};
 use crate::config::{ClusterId, Config, Directories, RESTORING, real};
 use crate::etcd_file::file::{Check, SnapshotFile, SnapshotFileError};
 use crate::etcd_file::import_rows;
@@ -66,7 +67,7 @@ pub struct Restored {
 /// # Errors
 /// The file is corrupted, the flags omit this member, or the directory is not empty or not usable.
 pub fn restore(config: &Config, restoration: &Restoration) -> Result<Restored, SnapshotFileError> {
-    let start = Start::first(config).map_err(SnapshotFileError::Config)?;
+    let start = start::first(config).map_err(SnapshotFileError::Config)?;
     check_empty(config)?;
     let check = if restoration.skip_hash_check { Check::Never } else { Check::Always };
     let file = SnapshotFile::open(&restoration.snapshot, check)?;

@@ -22,7 +22,7 @@ use jangada_etcd::ApiService;
 use jangada_kv::{Command, EngineThread};
 use jangada_listen::{Security, Server};
 use jangada_ops::backup::{Repository, run_schedule};
-use jangada_ops::joining::{Joiner, reconciler};
+use jangada_ops::joining::{Joiner, forget_joined_members, reconciler};
 use jangada_ops::{
     BackgroundTask, Cluster, LeaderCallRouter, Monitored, Signals, Spawn, Startup, TokioRuntime,
     cluster_tasks,
@@ -302,7 +302,7 @@ async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Durat
     }
 }
 
-/// The delay before the member's attributes are proposed again, or checked for durability again.
+/// The delay before the member's attributes are proposed again.
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 
 /// Publishes this member's name and client URLs, then notifies the service manager. Without a
@@ -338,14 +338,7 @@ async fn publish_until_known(api: KvMember, config: Config, record: StateRecord<
         }
         tokio::time::sleep(PUBLISH_RETRY).await;
     }
-    tokio::spawn(async move {
-        // Until the store persists the members, a corrupt log would lose them.
-        let applied = api.status().applied_index;
-        while api.store().durable_index() < applied {
-            tokio::time::sleep(PUBLISH_RETRY).await;
-        }
-        tokio::task::spawn_blocking(move || super::joined_members::remove(&record));
-    });
+    tokio::spawn(forget_joined_members(api, record));
     tracing::info!(
         name = config.name,
         client_urls = %own.client_urls.join(","),

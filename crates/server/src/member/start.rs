@@ -3,33 +3,16 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use jangada::net::MemberList;
-use jangada::net::handshake::PublicKey;
 use jangada::raft::{Configuration, LogId, NodeId};
 use jangada::raw::{InitialClusterState, MemberAddress};
 use jangada::wal::{FileDisk, Identity, LastApplied, Options, Wal};
 use jangada_kv::ReadHandle;
+use jangada_ops::joining::Start;
 
 use super::{RunError, texts};
 use crate::config::{
     ClusterId, ClusterState, Config, ConfigError, Member, MemberId, default_wal_dir,
 };
-
-/// A member's identity, and the members that it knows at the start.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Start {
-    pub(crate) cluster: u64,
-    pub(crate) member: u64,
-    /// The members that the flags or the cluster name, with their peer URLs.
-    pub(crate) members: Vec<MemberAddress>,
-    /// Peer URLs from the flags, under which some member of the cluster may be found.
-    pub(crate) seeds: Vec<String>,
-    /// This member's peer URLs; empty if the flags do not set them.
-    pub(crate) advertised: Vec<String>,
-    pub(crate) initial_cluster_state: InitialClusterState,
-    /// The other members' public keys, as far as the cluster has sent them.
-    pub(crate) peer_keys: BTreeMap<NodeId, PublicKey>,
-}
 
 /// Whether the member has a log; creates and locks nothing. A failed first start can leave an
 /// unused log, which does not count if the flags name a cluster, because they may have been
@@ -150,72 +133,54 @@ pub fn has_data(config: &Config) -> Result<bool, RunError> {
     has_log(config)
 }
 
-impl Start {
-    /// The start of a member that bootstraps a new cluster with the members in its flags.
-    pub(crate) fn first(config: &Config) -> Result<Start, ConfigError> {
-        let own = config.own()?;
-        Ok(Start {
-            cluster: config.initial.id.0,
-            member: own.id.0,
-            seeds: Vec::new(),
-            advertised: texts(&own.peer_urls),
-            members: addresses(&config.initial.members),
-            initial_cluster_state: InitialClusterState::Bootstrap,
-            peer_keys: BTreeMap::new(),
-        })
-    }
+/// The start of a member that bootstraps a new cluster with the members in its flags.
+pub(super) fn first(config: &Config) -> Result<Start, ConfigError> {
+    let own = config.own()?;
+    Ok(Start {
+        cluster: config.initial.id.0,
+        member: own.id.0,
+        seeds: Vec::new(),
+        advertised: texts(&own.peer_urls),
+        members: addresses(&config.initial.members),
+        initial_cluster_state: InitialClusterState::Bootstrap,
+        peer_keys: BTreeMap::new(),
+    })
+}
 
-    /// The start of a new member, which a leader has admitted; `None` if the list lacks it.
-    pub(super) fn admitted(id: NodeId, list: &MemberList) -> Option<Start> {
-        let members = list.members.iter();
-        let members = members
-            .map(|member| MemberAddress { id: member.id, addresses: member.addresses.clone() });
-        Some(Start {
-            cluster: list.cluster,
-            member: id.0,
-            seeds: Vec::new(),
-            advertised: members.clone().find(|member| member.id == id)?.addresses,
-            members: members.collect(),
-            initial_cluster_state: InitialClusterState::Join,
-            peer_keys: list.keys.clone(),
-        })
+/// The start of a member whose log has the identity `found`. Flags that contradict it cause a
+/// warning.
+pub(super) fn of_log(config: &Config, found: Identity) -> Start {
+    let differ = !ClusterId(found.cluster).comes_from(config.initial.id)
+        || !config.own().is_ok_and(|own| own.id.0 == found.member);
+    let flags_define_cluster = config.cluster_state == ClusterState::New
+        && config.discovery.is_none()
+        && config.discovery_service.is_none();
+    if differ && flags_define_cluster {
+        tracing::warn!(
+            member = %MemberId(found.member),
+            cluster = %format!("{:x}", found.cluster),
+            directory = %config.wal_dir.display(),
+            "this member is what its data directory says: --initial-cluster and \
+             --initial-cluster-token do not change the ID of a member or cluster with data"
+        );
     }
-
-    /// The start of a member whose log has the identity `found`. Flags that contradict it cause a
-    /// warning.
-    pub(super) fn of_log(config: &Config, found: Identity) -> Start {
-        let differ = !ClusterId(found.cluster).comes_from(config.initial.id)
-            || !config.own().is_ok_and(|own| own.id.0 == found.member);
-        let flags_define_cluster = config.cluster_state == ClusterState::New
-            && config.discovery.is_none()
-            && config.discovery_service.is_none();
-        if differ && flags_define_cluster {
-            tracing::warn!(
-                member = %MemberId(found.member),
-                cluster = %format!("{:x}", found.cluster),
-                directory = %config.wal_dir.display(),
-                "this member is what its data directory says: --initial-cluster and \
-                 --initial-cluster-token do not change the ID of a member or cluster with data"
-            );
+    let (cluster, member) = (found.cluster, found.member);
+    let own = config.own().map_or(&config.advertise_peer_urls, |own| &own.peer_urls);
+    let advertised = if config.advertise_peer_urls_set { texts(own) } else { Vec::new() };
+    // The member's own port does not answer yet, and would be mistaken for a peer's.
+    let is_own = |member: &&Member| config.force_new_cluster && member.name == config.name;
+    let named = config.initial.members.iter().filter(|member| !is_own(member));
+    let seeds = named.flat_map(|member| texts(&member.peer_urls)).collect();
+    let (members, initial_cluster_state) = match differ {
+        false => (addresses(&config.initial.members), InitialClusterState::Bootstrap),
+        // IDs derived from the flags would differ from the log's.
+        true => {
+            let own = MemberAddress { id: NodeId(member), addresses: advertised.clone() };
+            (vec![own], InitialClusterState::Join)
         }
-        let (cluster, member) = (found.cluster, found.member);
-        let own = config.own().map_or(&config.advertise_peer_urls, |own| &own.peer_urls);
-        let advertised = if config.advertise_peer_urls_set { texts(own) } else { Vec::new() };
-        // The member's own port does not answer yet, and would be mistaken for a peer's.
-        let is_own = |member: &&Member| config.force_new_cluster && member.name == config.name;
-        let named = config.initial.members.iter().filter(|member| !is_own(member));
-        let seeds = named.flat_map(|member| texts(&member.peer_urls)).collect();
-        let (members, initial_cluster_state) = match differ {
-            false => (addresses(&config.initial.members), InitialClusterState::Bootstrap),
-            // IDs derived from the flags would differ from the log's.
-            true => {
-                let own = MemberAddress { id: NodeId(member), addresses: advertised.clone() };
-                (vec![own], InitialClusterState::Join)
-            }
-        };
-        let peer_keys = BTreeMap::new();
-        Start { cluster, member, members, seeds, advertised, initial_cluster_state, peer_keys }
-    }
+    };
+    let peer_keys = BTreeMap::new();
+    Start { cluster, member, members, seeds, advertised, initial_cluster_state, peer_keys }
 }
 
 fn addresses(members: &[Member]) -> Vec<MemberAddress> {

@@ -7,16 +7,19 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use jangada::net::MemberList;
 use jangada::net::visit::Credentials;
+use jangada::raw::InitialClusterState;
 use jangada_ops::audit::AuditLog;
 use jangada_ops::joining::{
-    Declaration, Declared, Founders, Introduction, Joiner, Journal, Policy, Reception, Site,
+    Declaration, Declared, Founders, Introduction, Joiner, Journal, Policy, Reception, Site, Start,
     TcpSite,
 };
 use jangada_ops::{Runtime, TokioRuntime};
 use jangada_tls::{Acceptor, Dialer, DialerSettings, Handshakes, PeerSecurity, Protocol, Trust};
 
 use super::RunError;
+use super::founding::Terms;
 use crate::config::{Config, Tls};
 use crate::ensemble::{Ensemble, Server, ServerId};
 
@@ -75,6 +78,27 @@ impl<S: Site, R: Runtime> Servers<S, R> {
     pub fn declare_at_start(&self, file: &Ensemble, stored: &Ensemble) {
         let is_stored = self.follows_reconfigs(file, stored) && file.version <= stored.version;
         self.declare(if is_stored { stored } else { file });
+    }
+
+    /// Returns what the member of an admission with these `members` and `terms` is started with, at
+    /// its first start and at each later one. `file` lists the server's ensemble.
+    ///
+    /// # Panics
+    /// If `members` lacks the admitted member, which no accepted admission does.
+    pub fn start(&self, file: &Ensemble, members: &MemberList, terms: &Terms) -> Start {
+        let mut start = Start::admitted(members).expect("an admission names its member");
+        if terms.is_founder {
+            start.initial_cluster_state = InitialClusterState::Bootstrap;
+        }
+
+        // The others know this server by its line in the ensemble. Its own file may say `0.0.0.0`.
+        let own = terms.ensemble.servers.get(&self.own).or(file.servers.get(&self.own));
+        start.advertised = own.map(|own| self.peer_url(own)).into_iter().collect();
+
+        let servers = file.servers.iter().chain(&terms.ensemble.servers);
+        let others = servers.filter(|(id, _)| **id != self.own);
+        start.seeds = others.map(|(_, server)| self.peer_url(server)).collect();
+        start
     }
 
     /// Returns the URL at which the library reaches `server`.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jangada::net::{MemberList, PeerListener};
-use jangada_ops::joining::{Arrival, EventKind, Holdings, Joiner, Reception, Rival, Source};
+use jangada_ops::joining::{Arrival, EventKind, Holdings, Joiner, Reception, Rival, Source, Start};
 use jangada_ops::prometheus::{CONTENT_TYPE, Expose, Exposition, Kind};
 use jangada_ops::{Runtime, Signals, TokioRuntime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,8 +15,7 @@ use tokio::task::{JoinSet, LocalSet};
 use super::vacate::{former_dir, vacate};
 use super::{follow_file, founding};
 use crate::config::{Config, Listener, Listeners, MemberId, Scheme};
-use crate::member::RunError;
-use crate::member::start::Start;
+use crate::member::{RunError, start};
 
 /// The pause after a failed restore, which may have downloaded a large backup.
 const RESTORE_PAUSE: Duration = Duration::from_secs(10);
@@ -143,14 +142,13 @@ async fn found(config: &Config, reception: &Reception) -> Result<Option<Outcome>
     }
     let text = "all declared members are empty; founding a new cluster without data";
     reception.journal().record(EventKind::Founding, text.to_owned());
-    Ok(Some(Outcome::Founds(Start::first(&alone)?)))
+    Ok(Some(Outcome::Founds(start::first(&alone)?)))
 }
 
 /// Starts from the list of members in an admission; `None` if that names no member.
 fn join(list: MemberList) -> Option<Outcome> {
-    let id = list.member?;
-    let start = Start::admitted(id, &list)?;
-    let (member, cluster) = (MemberId(id.0), format!("{:x}", list.cluster));
+    let start = Start::admitted(&list)?;
+    let (member, cluster) = (MemberId(start.member), format!("{:x}", list.cluster));
     tracing::info!(%member, cluster, "joining an existing cluster");
     Some(Outcome::Admitted(start, list))
 }

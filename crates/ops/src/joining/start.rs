@@ -1,0 +1,117 @@
+//! What a member is started with, and how a new member keeps the members of its admission.
+//!
+//! A member accepts connections only from members that it knows, and a new member's log names none
+//! yet. Its declared servers need not help: a server that replaces all members declares none of
+//! them. If it restarted before it had applied its own addition, it would refuse its leader for
+//! ever. So it saves the member list before it creates its log, and each start reads that list,
+//! until the state machine has persisted the members.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jangada::NodeId;
+use jangada::identity::StateRecord;
+use jangada::net::MemberList;
+use jangada::net::handshake::PublicKey;
+use jangada::raw::{InitialClusterState, MemberAddress};
+use jangada::wal::Disk;
+
+use crate::application::Application;
+use crate::cluster::Cluster;
+use crate::member::LocalMember;
+use crate::runtime::Runtime;
+
+/// How often a member looks whether its state machine has persisted the members. Nothing waits for
+/// that.
+const DURABLE_POLL: Duration = Duration::from_millis(500);
+
+/// A member's identity, and the members that it knows at the start.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Start {
+    /// The cluster ID.
+    pub cluster: u64,
+    /// The member ID.
+    pub member: u64,
+    /// The members that the flags or the cluster name, with their peer URLs.
+    pub members: Vec<MemberAddress>,
+    /// Peer URLs from the flags, under which some member of the cluster may be found.
+    pub seeds: Vec<String>,
+    /// This member's peer URLs; empty if the flags do not set them.
+    pub advertised: Vec<String>,
+    /// Whether `members` are the first configuration of a new cluster.
+    pub initial_cluster_state: InitialClusterState,
+    /// The other members' public keys, as far as the cluster has sent them.
+    pub peer_keys: BTreeMap<NodeId, PublicKey>,
+}
+
+impl Start {
+    /// The start of the new member that an admission's `list` names; `None` if the list lacks it.
+    #[must_use]
+    pub fn admitted(list: &MemberList) -> Option<Start> {
+        let own = list.members.iter().find(|member| Some(member.id) == list.member)?;
+        Some(Start {
+            cluster: list.cluster,
+            member: own.id.0,
+            members: addresses(list).collect(),
+            seeds: Vec::new(),
+            advertised: own.addresses.clone(),
+            initial_cluster_state: InitialClusterState::Join,
+            peer_keys: list.keys.clone(),
+        })
+    }
+
+    /// Saves the member list that this start has `received` from its cluster. A later start, which
+    /// names no peers, gets them and their keys from that list. Call it before the log is opened.
+    pub fn keep_joined_members<D: Disk>(
+        &mut self,
+        record: &StateRecord<D>,
+        received: Option<MemberList>,
+    ) {
+        let own = NodeId(self.member);
+        if let Some(list) = received {
+            // The member needs the list only after an early restart, so it goes on without it.
+            let bytes = MemberList { member: Some(own), ..list }.encode();
+            if let Err(error) = record.update(|state| state.joined_members = bytes.to_vec()) {
+                tracing::warn!(%error, "cannot save the member list");
+            }
+        }
+
+        if self.initial_cluster_state != InitialClusterState::Join || self.members.len() > 1 {
+            return;
+        }
+        let Some(saved) = MemberList::decode(&record.state().joined_members) else { return };
+        // A start that was refused may have left the list of another member.
+        if saved.cluster != self.cluster || saved.member != Some(own) {
+            return;
+        }
+        self.members.extend(addresses(&saved).filter(|peer| peer.id != own));
+        self.peer_keys = saved.keys;
+    }
+}
+
+/// Removes the saved member list, because a stranger may later listen at a former member's address.
+/// Call it once the member has applied all that was committed at its start.
+pub async fn forget_joined_members<A: Application, R: Runtime, D: Disk>(
+    member: LocalMember<A, R>,
+    record: StateRecord<D>,
+) {
+    if record.state().joined_members.is_empty() {
+        return;
+    }
+
+    // Until the state machine persists the members, a corrupt log would lose them.
+    let applied = member.status().applied_index;
+    while member.application().durable_index() < applied {
+        member.pause(DURABLE_POLL).await;
+    }
+
+    let remove = move || record.update(|state| state.joined_members.clear());
+    if let Err(error) = member.compute(remove).await {
+        tracing::warn!(%error, "cannot remove the saved member list");
+    }
+}
+
+fn addresses(list: &MemberList) -> impl Iterator<Item = MemberAddress> {
+    let members = list.members.iter();
+    members.map(|member| MemberAddress { id: member.id, addresses: member.addresses.clone() })
+}

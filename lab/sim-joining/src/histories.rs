@@ -1,0 +1,90 @@
+//! Scripted runs, each of which brings about a situation that few seeds reach.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use jangada::Index;
+use jangada_ops::joining::holds_data;
+use jangada_sim::runtime::executor::{Machine, sleep, timeout};
+use jangada_sim::{Failure, Held, Plan};
+
+use crate::member::DISK_WORKS;
+use crate::report::run_with;
+use crate::world::{Kind, List, World};
+
+/// The server that is replaced, and the one that takes its place. Each is named after its machine.
+const OLD: Machine = 1;
+const NEW: Machine = 2;
+
+/// How long each step may take. A replacement takes some five seconds.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// How often the script looks at the servers.
+const POLL: Duration = Duration::from_millis(100);
+
+/// How often it looks at the new member's log. That is less than any write to a disk takes.
+const LOG_POLL: Duration = Duration::from_micros(50);
+
+/// A server that is to replace the only member declares only itself. It is admitted, and loses
+/// power once its log has the leader's term, but no entry. After its restart, only the member list
+/// of its admission names the leader.
+///
+/// # Errors
+/// The new server does not become the only voter, or another invariant is broken.
+pub fn power_loss_after_admission(plan: &Plan) -> Result<Held, Box<Failure>> {
+    run_with(plan, Kind::Declared, async |world: Rc<World>| {
+        world.set_calm(true);
+        declare(&world, OLD, OLD);
+        wait_until(&world, "the cluster is founded", POLL, || is_only_voter(&world, OLD)).await;
+
+        // The old member visits the new server from its start, so no second cluster is founded.
+        world.checks.release_server(OLD);
+        declare(&world, OLD, NEW);
+        sleep(Duration::from_secs(2)).await;
+        declare(&world, NEW, NEW);
+        let has_term = || {
+            let data = world.at(NEW, |server| server.volume.data.clone());
+            data.is_some_and(|data| holds_data(&data.image().disk.handle()).expect(DISK_WORKS))
+        };
+        wait_until(&world, "the new server is admitted", LOG_POLL, has_term).await;
+
+        let last = world.member_on(NEW).map(|member| member.handle().status().last);
+        world.checks.require(last == Some(Index(0)), "the new member has no entry yet", || {
+            format!("its log ends at {last:?}")
+        });
+        world.lose_power(NEW, 1_000_000);
+        wait_until(&world, "the cluster settles", POLL, || is_only_voter(&world, NEW)).await;
+    })
+}
+
+/// Runs the server on `machine` with a file that lists only the server `declared`.
+fn declare(world: &World, machine: Machine, declared: Machine) {
+    world.at(machine, |server| {
+        server.name = machine;
+        server.file.list = List::from([(declared, declared)]);
+        server.is_enabled = true;
+    });
+}
+
+/// Whether the server on `machine` serves clients, as the only voter of its cluster.
+fn is_only_voter(world: &World, machine: Machine) -> bool {
+    let Some(member) = world.member_on(machine) else { return false };
+    world.at(machine, |server| server.serves)
+        && member.handle().with_status(|status| status.configuration.voters == [status.id])
+}
+
+/// Fails the run with the name `invariant` unless `holds` becomes true in time.
+async fn wait_until(
+    world: &World,
+    invariant: &'static str,
+    poll: Duration,
+    holds: impl Fn() -> bool,
+) {
+    let waiting = async {
+        while !holds() {
+            sleep(poll).await;
+        }
+    };
+    let in_time = timeout(PATIENCE, waiting).await.is_some();
+    world.checks.require(in_time, invariant, || format!("not within {PATIENCE:?}"));
+}
