@@ -17,7 +17,7 @@ use crate::layout::segment_number;
 /// The file that the owner locks, and that holds its process ID.
 const LOCK_NAME: &str = "lock";
 
-/// The most slices in one `pwritev` call: `IOV_MAX` of Linux.
+/// The most slices in one `pwritev` call: `IOV_MAX` of Linux and macOS.
 const SLICES_MAX: usize = 1024;
 
 /// How many of the newest segments stay open: more than a server keeps by default.
@@ -288,7 +288,9 @@ impl File for FileDiskFile {
         }
     }
 
+    /// This is `fdatasync` on Linux. On macOS it is `F_FULLFSYNC`, because a plain `fsync` there
+    /// leaves the data in the drive's cache.
     fn sync(&self) -> io::Result<()> {
-        Ok(rustix::fs::fdatasync(&self.file)?)
+        self.file.sync_data()
     }
 }

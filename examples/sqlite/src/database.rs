@@ -26,6 +26,8 @@ impl<const RELEASE: u16> Database<RELEASE> {
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA foreign_keys = OFF;
              CREATE TABLE IF NOT EXISTS jangada_records (key INTEGER PRIMARY KEY, value BLOB)",
         )?;
+        // On macOS, SQLite's syncs would otherwise leave the data in the drive's cache.
+        connection.execute_batch("PRAGMA fullfsync = ON")?;
         sql::forbid_nondeterministic_functions(&connection)?;
         Ok(Database { connection, file })
     }
