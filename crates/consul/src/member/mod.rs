@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use jangada_kv::KvError;
-use jangada_listen::{Limiter, Limits, Resource, ResponseMemory, Share, ShutdownSignal};
+use jangada_listen::{Grant, Limiter, Limits, Resource, ResponseMemory, Share, ShutdownSignal};
 use jangada_ops::audit::AuditLog;
 use jangada_ops::{RequestError, Startup};
 use jangada_store::MemberApi;
@@ -278,12 +278,21 @@ impl<B: MemberApi> Member<B> {
         budget: Budget,
     ) -> (Result<T>, Plan, Budget) {
         let thread = caller.share.reserve(Resource::DiskReads, 1).await;
+        self.compute_once(caller.identity.clone(), work.clone(), budget, thread).await
+    }
+
+    /// Passes one attempt to a thread. This is not part of [`Member::run_on_thread`], because Rust
+    /// 1.90 cannot prove that an `async fn` which holds the closure is `Send`.
+    fn compute_once<T: Send + 'static>(
+        &self,
+        identity: Identity,
+        work: Work<T>,
+        budget: Budget,
+        thread: Grant,
+    ) -> impl Future<Output = (Result<T>, Plan, Budget)> + Send {
         let store = self.api.store().clone();
-        let identity = caller.identity.clone();
-        let work = work.clone();
         // The thread continues even if the request is cancelled, so the closure owns the slot.
-        let run = move || (run_once(&store, &identity, &work, budget), thread).0;
-        self.api.compute(run).await
+        self.api.compute(move || (run_once(&store, &identity, &work, budget), thread).0)
     }
 
     /// Returns the name of the caller's user, or `None` unless authentication is enabled and the
