@@ -5,6 +5,7 @@ import os
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -37,13 +38,13 @@ def server(*flags: str, binary: Optional[str] = None, timeout: float = 60) -> It
     is `binary`, or $JANGADA_BINARY, or `jangada` on the PATH. Raises RuntimeError with the
     server's log if it is not ready within `timeout` seconds.
 
-    The server also stops when the calling thread ends, so a killed test leaves no process behind.
+    The server also stops when the calling process ends, so a killed test leaves no process behind.
     """
     binary = binary or os.environ.get("JANGADA_BINARY") or shutil.which("jangada")
     if not binary:
         raise FileNotFoundError("jangada is not on the PATH; install it, or set JANGADA_BINARY")
     variables = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
-    variables["JANGADA_DEV_PARENT"] = str(os.getpid())
+    variables["JANGADA_STOP_ON_STDIN_EOF"] = "1"
     with tempfile.TemporaryDirectory() as directory, _port() as client, _port() as peer:
         running = Server(_HOST, client, Path(directory, "log"))
         command = [
@@ -57,7 +58,7 @@ def server(*flags: str, binary: Optional[str] = None, timeout: float = 60) -> It
             *flags,
         ]
         with running.log.open("wb") as log:
-            process = subprocess.Popen(command, env=variables, stderr=log)
+            process = subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stderr=log)
         try:
             deadline = time.monotonic() + timeout
             while b"ready to serve client requests" not in running.log.read_bytes():
@@ -68,6 +69,7 @@ def server(*flags: str, binary: Optional[str] = None, timeout: float = 60) -> It
         finally:
             process.kill()
             process.wait()
+            process.stdin.close()
 
 
 @contextlib.contextmanager
@@ -76,4 +78,8 @@ def _port() -> Iterator[int]:
     with socket.socket() as reservation:
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind((_HOST, 0))
-        yield reservation.getsockname()[1]
+        port = reservation.getsockname()[1]
+        if sys.platform != "linux":
+            # macOS would refuse the port to the server as long as this socket is bound to it.
+            reservation.close()
+        yield port

@@ -5,13 +5,14 @@ use std::io::{self, Write};
 
 use jangada_server::RunError;
 use jangada_server::config::{Config, FATAL_TARGET, Invocation, install_log};
-use rustix::process::{Pid, Signal};
+use rustix::process::{Signal, getpid, kill_process};
 
 use crate::failure::Failure;
 use crate::{allocator, discovery_service};
 
-/// Set by `jangada dev`: the ID of the parent process, which this member must not outlive.
-pub(crate) const PARENT_VARIABLE: &str = "JANGADA_DEV_PARENT";
+/// Set by a parent process that this member must not outlive, such as `jangada dev`. The parent
+/// makes the member's standard input a pipe, and keeps the other end open.
+pub(crate) const PARENT_VARIABLE: &str = "JANGADA_STOP_ON_STDIN_EOF";
 
 /// What `jangada dev` and the servers say about a build with debug assertions, such as that of a
 /// plain `cargo run`. Such a build is several times slower than a release.
@@ -57,19 +58,22 @@ fn serve(mut config: Config) -> Result<(), Failure> {
     jangada_server::run(config).map_err(failure)
 }
 
-/// Requests SIGTERM for this process when its parent ends.
+/// Sends SIGTERM to this process when its parent ends, if [`PARENT_VARIABLE`] is set.
+///
+/// A parent that is killed cannot stop its children. But the system closes the parent's end of the
+/// pipe however the parent ends, so a thread waits for the end of standard input.
 pub(crate) fn stop_with_parent() -> Result<(), Failure> {
-    let Some(parent) = std::env::var_os(PARENT_VARIABLE) else { return Ok(()) };
-    rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
-        .map_err(|error| Failure::Failed(format!("the parent cannot be watched: {error}")))?;
-    // The parent may have ended before the request.
-    let now = rustix::process::getppid().map(Pid::as_raw_nonzero);
-    let expected = parent.to_str().and_then(|parent| parent.parse().ok());
-    if now == expected {
+    if std::env::var_os(PARENT_VARIABLE).is_none() {
         return Ok(());
     }
-    Err(Failure::Failed(format!(
-        "the process that {PARENT_VARIABLE} names is not this one's parent; remove the variable to \
-         run a member by itself"
-    )))
+
+    let wait_for_parent = || {
+        // After an error the parent cannot be watched any longer, so the member stops then too.
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        kill_process(getpid(), Signal::TERM).expect("a process may signal itself");
+    };
+    let thread = std::thread::Builder::new().name("parent".to_owned()).spawn(wait_for_parent);
+    thread
+        .map(drop)
+        .map_err(|error| Failure::Failed(format!("the parent cannot be watched: {error}")))
 }

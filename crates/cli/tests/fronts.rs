@@ -93,6 +93,28 @@ fn zookeeper_keeps_a_node_when_the_leader_is_killed() {
     });
 }
 
+#[test]
+fn members_stop_when_dev_is_killed() {
+    for flags in [&[][..], &["--zookeeper"]] {
+        let mut cluster = Cluster::start(flags);
+        cluster.dev.kill().expect("dev runs");
+        cluster.dev.wait().expect("dev is a child of this process");
+
+        // A member holds the lock on its log file until it exits. Its process ID would tell less,
+        // because in a container nobody may collect the exit status of an orphan.
+        for name in ["m1.log", "m2.log", "m3.log"] {
+            let log = File::open(cluster.home.path().join("cluster").join(name)).expect("a log");
+            until(|| Ok(log.try_lock()?));
+        }
+        for member in &cluster.members {
+            until(|| match connect(member.port) {
+                Ok(_) => Err(io::Error::other("the member still listens")),
+                Err(_) => Ok(()),
+            });
+        }
+    }
+}
+
 /// How to start and call one front. Each call takes the client port of the member to ask.
 struct Front<'a> {
     /// The options of `jangada dev`.

@@ -1,6 +1,6 @@
 //! The process of one member.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -49,14 +49,15 @@ impl Child {
         };
         std::fs::write(&config, text).map_err(|error| failed(&config, error))?;
         let log = folder.log(&member.name);
-        let output = append(&log).map_err(|error| failed(&log, error))?;
+        let output = folder.open_log(&member.name).map_err(|error| failed(&log, error))?;
         let program = std::env::current_exe().map_err(|error| failed(Path::new("self"), error))?;
         let mut command = Command::new(&program);
         command
             .args(command_of(plan.protocol).split(' '))
             .arg(&config)
-            .env(PARENT_VARIABLE, std::process::id().to_string())
-            .stdin(Stdio::null())
+            // The member stops when this pipe closes (dev invariant 2).
+            .env(PARENT_VARIABLE, "1")
+            .stdin(Stdio::piped())
             .stdout(output.try_clone().map_err(|error| failed(&log, error))?)
             .stderr(output)
             // So a terminal's Ctrl-C reaches only this process, which then stops its members.
@@ -172,10 +173,6 @@ fn zoo_cfg(member: &Member, plan: &Plan, data: &Path) -> String {
         member.admin_port(),
         (1..).zip(&plan.members).map(line).collect::<String>(),
     )
-}
-
-fn append(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
 }
 
 /// With all settings in one file, a short command restarts the member by hand.

@@ -1,16 +1,24 @@
 //! The folder of a development cluster: created with a marker file, and deleted only if that
 //! exists.
+//!
+//! A cluster that runs must not be deleted or started twice. Its recorded process IDs cannot tell
+//! whether it runs, because other programs may have them after a reboot. So `jangada dev` holds a
+//! lock on the directory, and each member holds one on its log file. The system releases a lock
+//! however its process ends.
 
-use std::fs;
+use std::fs::{self, File, TryLockError};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::plan::{Plan, Protocol};
 use crate::cluster_file::ClusterFile;
 use crate::failure::Failure;
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct Folder {
     path: PathBuf,
+    /// The open directory. Closing it releases the lock.
+    _lock: File,
 }
 
 impl Folder {
@@ -18,7 +26,7 @@ impl Folder {
     /// folder that holds other files, a running cluster, or a cluster with other members.
     pub(super) fn prepare(path: &Path, fresh: bool, plan: &Plan) -> Result<Folder, Failure> {
         let failed = |problem: String| Failure::Failed(format!("{}: {problem}", path.display()));
-        let unusable = |error: std::io::Error| failed(error.to_string());
+        let unusable = |error: io::Error| failed(error.to_string());
         if path.exists() {
             let marked = ClusterFile::path(path).exists();
             let empty = fs::read_dir(path).map_err(unusable)?.next().is_none();
@@ -31,7 +39,7 @@ impl Folder {
             }
             if marked {
                 let file = ClusterFile::read(path)?;
-                refuse_running(&file).map_err(failed)?;
+                refuse_running(path, &file).map_err(failed)?;
                 if fresh {
                     fs::remove_dir_all(path).map_err(unusable)?;
                 } else {
@@ -40,7 +48,8 @@ impl Folder {
             }
         }
         fs::create_dir_all(path).map_err(unusable)?;
-        let folder = Folder { path: fs::canonicalize(path).map_err(unusable)? };
+        let directory = File::open(path).and_then(lock).map_err(unusable)?;
+        let folder = Folder { path: fs::canonicalize(path).map_err(unusable)?, _lock: directory };
         if !ClusterFile::path(&folder.path).exists() {
             // The marker file comes first, so that all later files may be deleted.
             ClusterFile { pid: std::process::id(), members: Vec::new() }.write(&folder.path)?;
@@ -61,24 +70,48 @@ impl Folder {
     }
 
     pub(super) fn log(&self, name: &str) -> PathBuf {
-        self.path.join(format!("{name}.log"))
+        log_path(&self.path, name)
+    }
+
+    /// Opens and locks a member's log file. A lock belongs to the open file and not to a process,
+    /// so the member that inherits the file as its output holds the lock until it exits.
+    pub(super) fn open_log(&self, name: &str) -> io::Result<File> {
+        File::options().create(true).append(true).open(self.log(name)).and_then(lock)
     }
 }
 
-/// After a reboot, another program may have the process ID, so the executables are compared. A
-/// process that has exited has none.
-fn refuse_running(file: &ClusterFile) -> Result<(), String> {
-    let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
-    let Some(own) = program(std::process::id()) else { return Ok(()) };
-    let pids = std::iter::once(file.pid).chain(file.members.iter().map(|member| member.pid));
-    for pid in pids {
-        if pid != std::process::id() && program(pid).as_ref() == Some(&own) {
-            return Err(format!(
-                "process {pid} still uses this folder; stop it first, or choose another with --dir"
-            ));
+fn log_path(directory: &Path, name: &str) -> PathBuf {
+    directory.join(format!("{name}.log"))
+}
+
+fn lock(file: File) -> io::Result<File> {
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => {
+            Err(io::Error::new(io::ErrorKind::WouldBlock, "another process has locked it"))
         }
+        Err(TryLockError::Error(error)) => Err(error),
     }
-    Ok(())
+}
+
+fn is_locked(path: &Path) -> bool {
+    File::open(path).and_then(lock).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
+/// Fails if the `jangada dev` that has written `file` still runs, or one of its members.
+fn refuse_running(directory: &Path, file: &ClusterFile) -> Result<(), String> {
+    let in_use = |pid: u32| {
+        format!("process {pid} still uses this folder; stop it first, or choose another with --dir")
+    };
+    if is_locked(directory) {
+        return Err(in_use(file.pid));
+    }
+
+    // The members of a killed `jangada dev` need a moment to stop.
+    match file.members.iter().find(|member| is_locked(&log_path(directory, &member.name))) {
+        Some(member) => Err(in_use(member.pid)),
+        None => Ok(()),
+    }
 }
 
 fn refuse_other_members(file: &ClusterFile, plan: &Plan) -> Result<(), String> {
@@ -155,30 +188,22 @@ mod tests {
     fn a_folder_in_use_is_left_alone() {
         let home = tempfile::tempdir().expect("a temporary directory");
         used(home.path(), 3);
-        // Another process of this test program stands for a running cluster.
-        let program = std::env::current_exe().expect("this program has a path");
-        let mut other = std::process::Command::new(program)
-            .args(["--exact", "dev::folder::tests::waits_for_its_input", "--nocapture"])
-            .env("JANGADA_TEST_WAIT", "1")
-            .stdin(std::process::Stdio::piped())
-            .stdout(std::process::Stdio::null())
-            .spawn()
-            .expect("this program can run");
-        let mut file = ClusterFile::read(home.path()).expect("it is there");
-        file.pid = other.id();
-        file.write(home.path()).expect("a writable folder");
-        let failure = Folder::prepare(home.path(), true, &plan(3));
-        drop(other.stdin.take());
-        other.wait().expect("it ends with its input");
-        let description = failure.expect_err("the folder is in use").to_string();
-        assert!(description.contains("still uses this folder"), "{description}");
-        assert!(home.path().join("kept").exists());
-    }
+        let assert_refused = || {
+            let failure = Folder::prepare(home.path(), true, &plan(3));
+            let description = failure.expect_err("the folder is in use").to_string();
+            assert!(description.contains("still uses this folder"), "{description}");
+            assert!(home.path().join("kept").exists());
+        };
 
-    #[test]
-    fn waits_for_its_input() {
-        if std::env::var_os("JANGADA_TEST_WAIT").is_some() {
-            std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).expect("a pipe");
-        }
+        let running = Folder::prepare(home.path(), false, &plan(3)).expect("nothing runs");
+        assert_refused();
+
+        // A member outlives its parent.
+        let output_of_member = running.open_log("m2").expect("a writable folder");
+        drop(running);
+        assert_refused();
+
+        drop(output_of_member);
+        Folder::prepare(home.path(), true, &plan(3)).expect("all processes have ended");
     }
 }
