@@ -51,9 +51,7 @@ impl Signals {
     /// processes too. Only Linux tells that without `unsafe`.
     pub(crate) fn with_hangup(mut self) -> Signals {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        let ignored = ignored.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
-        if ignored.is_some_and(|mask| mask & 1 == 0) {
+        if !may_ignore_hangup(&status) {
             self.hangup = signal(SignalKind::hangup()).ok();
         }
         self
@@ -71,5 +69,24 @@ impl Signals {
     /// Waits for the next signal; `None` if `time` passes first.
     pub(crate) async fn within(&mut self, time: Duration) -> Option<Wake> {
         tokio::time::timeout(time, self.next()).await.ok()
+    }
+}
+
+/// Returns whether a process may be ignoring SIGHUP, given the text of its `/proc/PID/status`.
+fn may_ignore_hangup(status: &str) -> bool {
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let ignored = ignored.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
+    ignored.is_none_or(|mask| mask & 1 == 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sighup_is_left_alone_under_nohup_and_without_proc() {
+        assert!(!may_ignore_hangup("SigIgn:\t0000000000001000\n"));
+        assert!(may_ignore_hangup("SigIgn:\t0000000000001001\n"));
+        assert!(may_ignore_hangup(""));
     }
 }

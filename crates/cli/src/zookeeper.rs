@@ -338,6 +338,29 @@ fn running(pid_file: &Path) -> Option<Pid> {
     let number: u32 = fs::read_to_string(pid_file).ok()?.trim().parse().ok()?;
     let pid =
         Pid::from_raw(number.try_into().ok()?).filter(|pid| test_kill_process(*pid).is_ok())?;
-    let line = fs::read(format!("/proc/{number}/cmdline"));
-    line.ok().is_none_or(|line| String::from_utf8_lossy(&line).contains("zookeeper")).then_some(pid)
+    may_be_server(Path::new("/proc"), number).then_some(pid)
+}
+
+/// Returns whether a running process may be the server. Without `/proc` any process may be, as for
+/// ZooKeeper's own script.
+fn may_be_server(proc: &Path, pid: u32) -> bool {
+    let line = fs::read(proc.join(format!("{pid}/cmdline")));
+    line.ok().is_none_or(|line| String::from_utf8_lossy(&line).contains("zookeeper"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pid_file_is_trusted_unless_proc_shows_another_program() {
+        let proc = tempfile::tempdir().expect("a temporary directory");
+        assert!(may_be_server(proc.path(), 7));
+
+        fs::create_dir(proc.path().join("7")).expect("it is writable");
+        for (line, expected) in [("jangada\0zookeeper\0zoo.cfg", true), ("sshd", false)] {
+            fs::write(proc.path().join("7/cmdline"), line).expect("it is writable");
+            assert_eq!(may_be_server(proc.path(), 7), expected, "{line}");
+        }
+    }
 }
