@@ -264,6 +264,18 @@ fn the_product_does_not_depend_on_its_instruments() {
     assert_eq!(ours.filter(is_elsewhere).collect::<Vec<_>>(), ["documents"]);
 }
 
+#[test]
+fn the_runner_for_macos_raises_the_limit_of_open_files() {
+    let config = read(&root().join(".cargo/config.toml"));
+    let runner = config.lines().find(|line| line.starts_with("runner = ")).expect("it is set");
+    let script = runner.split('\'').nth(1).expect("the script is in single quotes");
+
+    // The outer shell sets the limit of macOS, and the innermost one stands for a test.
+    let as_on_macos = r#"ulimit -S -n 256 && sh -c "$0" sh sh -c 'ulimit -S -n'"#;
+    let output = std::process::Command::new("sh").args(["-c", as_on_macos, script]).output();
+    assert_eq!(output.expect("there is a shell").stdout, b"4096\n");
+}
+
 const COLUMNS_MAX: usize = 100;
 
 #[test]

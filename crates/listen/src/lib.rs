@@ -26,7 +26,7 @@ pub use limiter::{
     ResponseMemory, SMALL_BYTES, Share, Usage,
 };
 pub use memory::memory_limit;
-pub use rlimit::{open_files_limit, raise_open_files_limit};
+pub use rlimit::{open_files, open_files_limit, raise_open_files_limit};
 pub use server::{Server, client_runtime};
 pub use shutdown::{Ended, NotServing, ShutdownSignal};
 pub use upstreams::{Health, Upstreams};

@@ -27,11 +27,6 @@ fn samples(text: &str) -> BTreeMap<String, f64> {
     pairs.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect()
 }
 
-/// Whether this system has the metric. Open files are counted in `/proc`.
-fn is_measurable(name: &&str) -> bool {
-    cfg!(target_os = "linux") || *name != "open_file_descriptor_count"
-}
-
 #[test]
 fn each_metric_of_zookeepers_alerts_is_served_or_listed() {
     run(LIMIT, async {
@@ -41,14 +36,14 @@ fn each_metric_of_zookeepers_alerts_is_served_or_listed() {
         let path = format!("{CRATES}/../docs/zookeeper/metrics.md");
         let page = fs::read_to_string(path).expect("it is there");
         let (served, left_out) = page.split_once("## Left out").expect("it has the heading");
-        for name in ALERTED.split(' ').filter(is_measurable) {
+        for name in ALERTED.split(' ') {
             let is_listed = left_out.contains(&format!("`{name}`")) && name.starts_with("jvm_");
             assert_ne!(samples(&text).contains_key(name), is_listed, "{name}");
         }
         for row in served.lines().filter(|line| line.starts_with("| `")) {
             let cells: Vec<&str> = row.split(" | ").collect();
             let prefix = if cells[1] == "summary" { "zk_cnt_" } else { "zk_" };
-            for name in cells[0].split('`').skip(1).step_by(2).filter(is_measurable) {
+            for name in cells[0].split('`').skip(1).step_by(2) {
                 assert!(text.contains(&format!("# TYPE {name} {}\n", cells[1])), "{name}");
                 assert!(monitored.contains(&format!("{prefix}{name}\t")), "{name}");
             }
@@ -88,7 +83,7 @@ fn the_metrics_rise_with_requests_and_elections() {
         }
         clients[0].create("/1", "data", PERSISTENT).await.expect("it is new");
         let after = samples(&scrape(server).await);
-        for name in RISING.split(' ').filter(is_measurable) {
+        for name in RISING.split(' ') {
             assert!(after[name] > before[name], "{name}");
         }
     });

@@ -61,7 +61,8 @@ async fn metric_names_and_types_match_etcds() {
         "the member adds its own"
     );
     assert!(!text.contains("_total_total"), "no ending is doubled");
-    for name in ["process_resident_memory_bytes", "process_cpu_seconds_total", "os_fd_used"] {
+    let from_proc = cfg!(target_os = "linux").then_some("process_resident_memory_bytes");
+    for name in ["process_cpu_seconds_total", "os_fd_used"].into_iter().chain(from_proc) {
         let value: f64 = sample(text, name).expect(name).parse().expect("it is a number");
         assert!(value > 0.0, "{name} is {value}");
     }

@@ -66,7 +66,7 @@ pub(super) fn figures(context: &Context) -> Vec<(&'static str, &'static str, Val
     let mut figures = context.service.with(|service| of_service(service));
     let uptime_ms = u64::try_from(TokioRuntime.now().as_millis()).unwrap_or(u64::MAX);
     figures.push(("uptime", "Milliseconds since the start.", json!(uptime_ms)));
-    let open = std::fs::read_dir("/proc/self/fd").map(|files| files.count() as u64).ok();
+    let open = jangada_listen::open_files();
     let most = jangada_listen::open_files_limit().map(|most| most as u64);
     figures.extend(open.map(|count| ("open_file_descriptor_count", "Open files.", json!(count))));
     figures.extend(most.map(|limit| ("max_file_descriptor_count", "Their limit.", json!(limit))));
