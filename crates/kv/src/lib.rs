@@ -31,6 +31,10 @@
 //! | `index` | the keys and their versions in memory |
 //! | `data` | requests, commands, replies and rows: types, encoding, stateless checks |
 
+// The second attribute empties the crate, so that no other error buries this one.
+#![cfg_attr(not(unix), doc = compile_error!("Jangada needs Linux or macOS, so on Windows use WSL"))]
+#![cfg(unix)]
+
 pub mod auth;
 mod data;
 mod engine;

@@ -16,6 +16,10 @@
 //! - [`transport`]: sockets, tasks, reconnection and failure detection.
 //! - [`custom`]: the same guarantees over an application's own connections.
 
+// The second attribute empties the crate, so that no other error buries this one.
+#![cfg_attr(not(unix), doc = compile_error!("Jangada needs Linux or macOS, so on Windows use WSL"))]
+#![cfg(unix)]
+
 mod admin;
 pub mod custom;
 pub mod handshake;

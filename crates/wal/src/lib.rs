@@ -23,6 +23,10 @@
 //!    as recovering.
 //! 7. After a failed write or sync, the log is poisoned and does nothing more.
 
+// The second attribute empties the crate, so that no other error buries this one.
+#![cfg_attr(not(unix), doc = compile_error!("Jangada needs Linux or macOS, so on Windows use WSL"))]
+#![cfg(unix)]
+
 mod batch;
 mod disk;
 mod error;

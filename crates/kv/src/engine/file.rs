@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -265,9 +265,7 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
 
 fn open_backend(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     let mut options = std::fs::OpenOptions::new();
-    options.read(true).write(true).create(true).truncate(false);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options.read(true).write(true).create(true).truncate(false).mode(0o600);
     let file = Arc::new(options.open(path)?);
     let backend = FileBackend::new(file.try_clone()?).map_err(std::io::Error::other)?;
     Ok(Box::new(InPieces { kind: Some(FileKind::Table), ..InPieces::of_file(backend, file) }))
