@@ -165,8 +165,8 @@ fn clients_connect_to_unix_sockets_and_to_a_port_for_http() {
     });
 }
 
-#[cfg(target_os = "linux")] // other systems have a single loopback address
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a second loopback address")]
 fn members_dial_from_the_address_in_their_certificate() {
     run(LIMIT, async {
         let plan = Plan::new(Program::Jangada, 2).flag("peer-client-cert-auth", true);

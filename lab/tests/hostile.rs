@@ -444,8 +444,8 @@ fn floods_on_many_connections_hold_up_no_other_client() {
 }
 
 /// Only Linux has the whole loopback network.
-#[cfg(target_os = "linux")]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a second loopback address")]
 fn unknown_connections_at_the_peer_port_lock_out_no_member() {
     run(LIMIT, async {
         let mut target = Target::over(Cluster::three().await).await;
@@ -480,8 +480,8 @@ fn unknown_connections_at_the_peer_port_lock_out_no_member() {
     });
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a second loopback address")]
 fn unknown_connections_at_the_metrics_port_lock_out_no_probe() {
     run(LIMIT, async {
         let metrics = format!("127.0.0.1:{}", free_port());

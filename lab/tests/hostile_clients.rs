@@ -26,7 +26,7 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 #[test]
 fn many_idle_connections_cost_little() {
     run(LIMIT, async {
-        jangada_bench::process::raise_files_limit();
+        jangada_listen::raise_open_files_limit();
         let mut server = Target::start().await;
         server.client.put_key("a", "1").await.expect("it serves");
         let before = server.resident_bytes();

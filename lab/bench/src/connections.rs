@@ -80,7 +80,7 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
         let problem = "there must be a connection, a writer and an endpoint at least";
         return Err(BenchError::Option { problem: problem.to_owned() });
     }
-    process::raise_files_limit();
+    jangada_listen::raise_open_files_limit();
     runtime::block_on(drive(options))
 }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, setrlimit};
+use rustix::process::{Pid, Signal};
 use serde::Serialize;
 
 /// What a process has used since it started.
@@ -76,13 +76,6 @@ fn written_of(diskstats: &str, (major, minor): (u32, u32)) -> Option<u64> {
     })
 }
 
-/// Raises this process's limit of open files as far as the system allows.
-pub fn raise_files_limit() {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    // If this fails, some connections cannot be opened, which is reported.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-}
-
 /// Fields 14 and 15 of `/proc/<pid>/stat`, in clock ticks. The second field is the program's name
 /// in parentheses and may contain blanks, so the count begins after the last parenthesis.
 fn cpu_of(stat: &str) -> Option<Duration> {
@@ -124,10 +117,18 @@ fn send_signal(pid: u32, signal: Signal) -> Result<(), String> {
     rustix::process::kill_process(pid, signal).map_err(|error| error.to_string())
 }
 
-/// Whether a process is running. A process that has ended and was not waited for does not count.
+/// Whether a process is running. A process that has ended and was not waited for does not count,
+/// unless the system has no `/proc` to tell the difference.
 #[must_use]
 pub fn runs(pid: u32) -> bool {
-    let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
+    runs_according_to(Path::new("/proc"), pid)
+}
+
+fn runs_according_to(proc: &Path, pid: u32) -> bool {
+    let Ok(stat) = std::fs::read_to_string(proc.join(format!("{pid}/stat"))) else {
+        let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
+        return pid.is_some_and(|pid| rustix::process::test_kill_process(pid).is_ok());
+    };
     let state = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_ascii_whitespace().next());
     state.is_some_and(|state| state != "Z" && state != "X")
 }
@@ -154,6 +155,14 @@ mod tests {
     }
 
     #[test]
+    fn a_running_process_is_recognised_without_proc() {
+        let proc = Path::new("/nowhere");
+        assert!(runs_according_to(proc, std::process::id()));
+        assert!(!runs_according_to(proc, i32::MAX.cast_unsigned()));
+    }
+
+    #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
     fn this_process_runs_and_uses_memory() {
         let pid = std::process::id();
         let usage = usage(pid).expect("this process is there");

@@ -175,7 +175,7 @@ fn a_snapshot_to_a_named_pipe_leaves_the_pipe_in_place() {
     run(LIMIT, async {
         let cluster = Plan::new(Program::Jangada, 1).start().await;
         let path = cluster.home().join("fifo");
-        rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).expect("a new pipe");
+        assert!(Command::new("mkfifo").arg(&path).status().expect("mkfifo runs").success());
         let command = jangada(&cluster, &["snapshot", "save", "fifo"]);
         let mut save = Process::start("jangada", command, &cluster.home().join("save.log"));
         let reader = std::thread::spawn({

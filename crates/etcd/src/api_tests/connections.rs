@@ -122,13 +122,15 @@ async fn shutdown_completes_calls_in_flight_and_accepts_no_more() {
     server.task.await.expect("the server stops");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn shutdown_waits_only_for_a_limited_time() {
     let mut server = Server::start().await;
     server.fake.open(false);
     let mut kv = server.kv().await;
     let call = tokio::spawn(async move { kv.put(put("a")).await });
     server.fake.proposals_wait(1).await;
+    // A paused clock jumps while bytes are on their way, so it is paused only after the call.
+    tokio::time::pause();
     server.stop();
     server.task.await.expect("the server stops although the call is not answered");
     call.abort();

@@ -1,7 +1,7 @@
 //! A large state in memory is saved, sent to a new member and loaded, while writes go on.
 //!
 //! Each member is a process of its own, so that its peak memory can be measured: the test runs its
-//! own binary again. `JANGADA_STATE_MEGABYTES` sets the size. It needs Linux, for `/proc`.
+//! own binary again. `JANGADA_STATE_MEGABYTES` sets the size.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use jangada::{Config, ConfigBuilder, Context, Handle, MemberRole, Node, NodeId, StateMachine};
+use nix::sys::resource::{UsageWho, getrusage};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::applications::machines::until;
@@ -202,9 +203,9 @@ fn run_receiver() {
 
 /// Compares the peak resident memory of this process with the bytes of the state's values.
 fn check_peak_memory(role: &str) {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-    let peak = line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024;
+    // macOS counts in bytes, and Linux in KiB.
+    let unit_bytes = if cfg!(target_os = "macos") { 1 } else { 1024 };
+    let peak = getrusage(UsageWho::RUSAGE_SELF).unwrap().max_rss() as u64 * unit_bytes;
     let state = keys() * VALUE_BYTES;
     let (peak_mb, state_mb, ratio) =
         (peak / 1_000_000, state / 1_000_000, peak as f64 / state as f64);

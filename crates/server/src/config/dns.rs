@@ -5,7 +5,7 @@
 //! take the fastest answer. That could be the "no such host" of a public server that is listed only
 //! as a fallback. So the servers are asked one after another, as the system's resolver does.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use hickory_resolver::TokioResolver;
@@ -13,7 +13,6 @@ use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::rr::{Name, RData};
-use hickory_resolver::system_conf::parse_resolv_conf;
 use tokio::time::{Instant, timeout_at};
 
 /// How long the lookup of one name may take, over all servers and attempts.
@@ -52,17 +51,16 @@ impl Resolver {
     }
 
     fn from_resolv_conf(text: &str) -> Resolver {
-        let lines = |keyword| text.lines().filter(move |line| line.trim().starts_with(keyword));
-        // The library rejects the whole file for an invalid search domain, which is not used here.
-        let addresses = match parse_resolv_conf(Vec::from_iter(lines("nameserver")).join("\n")) {
-            Ok((config, _)) => config.name_servers().iter().map(|server| server.ip).collect(),
+        // An invalid line, such as a search domain, must not hide the servers.
+        let (config, _errors) = resolv_conf::Config::parse_with_errors(text.as_bytes());
+        let mut addresses: Vec<IpAddr> = config.nameservers.iter().map(IpAddr::from).collect();
+        if addresses.is_empty() {
             // A file without servers means the local host (resolv.conf(5)).
-            Err(_) => vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
-        };
-        let mut options = lines("options").flat_map(str::split_whitespace);
+            addresses = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        }
         Resolver {
             servers: addresses.into_iter().map(|ip| SocketAddr::new(ip, PORT)).collect(),
-            is_tcp_only: options.any(|option| option == "use-vc"),
+            is_tcp_only: config.use_vc,
         }
     }
 

@@ -200,7 +200,9 @@ mod tests {
     fn a_port_in_use_gets_a_specific_error() {
         let first = bind(&url("http://127.0.0.1:0"), false).expect("a free port");
         let port = first.local_addr().expect("bound").as_socket().expect("TCP").port();
-        for host in ["127.0.0.1", "0.0.0.0", "localhost"] {
+        // With `SO_REUSEADDR`, macOS lets a socket for all addresses share the port.
+        let wildcard = cfg!(target_os = "linux").then_some("0.0.0.0");
+        for host in ["127.0.0.1", "localhost"].into_iter().chain(wildcard) {
             let url = url(&format!("http://{host}:{port}"));
             let error = bind(&url, false).expect_err("the port is taken");
             let name = "listen-client-urls";
