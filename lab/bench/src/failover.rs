@@ -35,9 +35,9 @@ const READ_DEADLINE: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
-    /// SIGKILL: the system closes its connections, so the others notice at once
+    /// SIGKILL, which closes its connections at once
     Kill,
-    /// SIGSTOP: it falls silent, as after a power cut; it is killed at the end
+    /// SIGSTOP, which silences it; it is killed at the end
     Freeze,
 }
 
