@@ -10,7 +10,7 @@ check:
 lint:
     for folder in . lab; do \
         cargo fmt --manifest-path "$folder/Cargo.toml" --all --check; \
-        cargo clippy --manifest-path "$folder/Cargo.toml" --target-dir target/lints \
+        cargo clippy --manifest-path "$folder/Cargo.toml" --profile lints \
             --workspace --all-targets -- -D warnings; \
     done
 
@@ -27,7 +27,7 @@ simulate:
 fix:
     for folder in . lab; do \
         cargo fmt --manifest-path "$folder/Cargo.toml" --all; \
-        cargo clippy --manifest-path "$folder/Cargo.toml" --target-dir target/lints \
+        cargo clippy --manifest-path "$folder/Cargo.toml" --profile lints \
             --workspace --all-targets --fix --allow-dirty --allow-staged; \
     done
 
