@@ -167,8 +167,8 @@ impl<B: MemberApi> Context<B> {
         work: impl FnOnce() -> R + Send + 'static,
     ) -> BoxFuture<'_, R> {
         Box::pin(async move {
-            let result = self.run_job(resource, Box::new(move || Box::new(work()))).await;
-            *result.downcast().expect("the job returns what `work` returns")
+            let result = self.run_job(resource, Job::new(work)).await;
+            *result.0.downcast().expect("the job returns what `work` returns")
         })
     }
 
@@ -177,7 +177,7 @@ impl<B: MemberApi> Context<B> {
         let holding = |grant: Grant| {
             move || {
                 let _grant = grant;
-                job()
+                job.run()
             }
         };
         if let Some(grant) = self.share.try_reserve(resource, 1) {
@@ -199,5 +199,19 @@ impl<B: MemberApi> Context<B> {
 
 /// Work for another thread, without its types. With them, the tasks that wait for a grant and run
 /// the work would be compiled once for each of some sixty callers.
-type Job = Box<dyn FnOnce() -> JobResult + Send>;
-type JobResult = Box<dyn Any + Send>;
+///
+/// This and its result are structs, because Rust 1.90 cannot prove that a future which holds the
+/// bare trait objects is `Send`.
+struct Job(Box<dyn FnOnce() -> JobResult + Send>);
+
+struct JobResult(Box<dyn Any + Send>);
+
+impl Job {
+    fn new<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> Job {
+        Job(Box::new(move || JobResult(Box::new(work()))))
+    }
+
+    fn run(self) -> JobResult {
+        (self.0)()
+    }
+}
