@@ -37,6 +37,8 @@ pub(crate) enum Need {
     Memory,
     /// The cluster time, which a member may have to wait for after a restart.
     Time,
+    /// The ages of the store's revisions, as they are after this pause.
+    Ages { pause: std::time::Duration },
 }
 
 impl Error {

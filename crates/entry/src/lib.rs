@@ -16,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use jangada_raft::{Index, LogId, Term};
 
 /// The size of an entry's header in bytes.
-pub const HEADER_BYTES: usize = 64;
+pub const HEADER_BYTES: usize = 72;
 
 /// The largest entry, including its header. A greater length means corruption.
 pub const ENTRY_BYTES_MAX: usize = 64 << 20;
@@ -94,6 +94,9 @@ pub struct Header {
     pub time_ms: u64,
     /// The proposal that created the entry.
     pub proposal_id: ProposalId,
+    /// For how many milliseconds of its term the leader had been able to take commands. No clock's
+    /// jump and no outage advances it, so sessions expire by it. 0 in a no-op or a configuration.
+    pub lease_time_ms: u64,
 }
 
 /// An entry without a log ID: the payload, with room for the header in front.
@@ -104,6 +107,7 @@ pub struct EntryBuilder {
     version: u16,
     group: u64,
     proposal_id: ProposalId,
+    lease_time_ms: u64,
     payload_crc: u32,
 }
 
@@ -199,6 +203,7 @@ impl Header {
             log_id: LogId { index: Index(u64_at(bytes, 24)), term: Term(u64_at(bytes, 32)) },
             time_ms: u64_at(bytes, 40),
             proposal_id: ProposalId { boot_id: u64_at(bytes, 48), sequence: u64_at(bytes, 56) },
+            lease_time_ms: u64_at(bytes, 64),
         }
     }
 
@@ -216,6 +221,7 @@ impl Header {
         bytes[40..48].copy_from_slice(&self.time_ms.to_le_bytes());
         bytes[48..56].copy_from_slice(&self.proposal_id.boot_id.to_le_bytes());
         bytes[56..64].copy_from_slice(&self.proposal_id.sequence.to_le_bytes());
+        bytes[64..72].copy_from_slice(&self.lease_time_ms.to_le_bytes());
         let crc = header_crc(&bytes);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -247,7 +253,7 @@ impl EntryBuilder {
     ) -> EntryBuilder {
         assert!(buffer.len() >= HEADER_BYTES, "the buffer has room for the header");
         let payload_crc = crc32c::crc32c(&buffer[HEADER_BYTES..]);
-        EntryBuilder { buffer, kind, version, group, proposal_id, payload_crc }
+        EntryBuilder { buffer, kind, version, group, proposal_id, lease_time_ms: 0, payload_crc }
     }
 
     /// The same entry for another proposal, without computing the payload's checksum again.
@@ -255,6 +261,13 @@ impl EntryBuilder {
     #[inline]
     pub fn with_proposal_id(self, proposal_id: ProposalId) -> EntryBuilder {
         EntryBuilder { proposal_id, ..self }
+    }
+
+    /// The same entry with this [lease time](Header::lease_time_ms), which is otherwise 0.
+    #[must_use]
+    #[inline]
+    pub fn with_lease_time(self, lease_time_ms: u64) -> EntryBuilder {
+        EntryBuilder { lease_time_ms, ..self }
     }
 
     /// The size of the future entry in bytes.
@@ -308,6 +321,7 @@ impl EntryBuilder {
             log_id,
             time_ms,
             proposal_id: self.proposal_id,
+            lease_time_ms: self.lease_time_ms,
         };
         self.buffer[..HEADER_BYTES].copy_from_slice(&header.encode());
         Entry { bytes: self.buffer.freeze() }

@@ -9,7 +9,7 @@ use jangada_entry::{
 use jangada_raft::{Configuration, Index, LogId, NodeId, Term};
 use proptest::prelude::*;
 
-/// Version, group, index, term, time, boot ID, sequence.
+/// Version, group, index, term, time, boot ID, sequence. The lease time is half of the time.
 type Fields = (u16, u64, u64, u64, u64, u64, u64);
 
 fn entry(payload: &[u8], kind: EntryType, fields: Fields) -> Entry {
@@ -25,7 +25,9 @@ fn entry(payload: &[u8], kind: EntryType, fields: Fields) -> Entry {
     );
     assert_eq!(builder.entry_bytes(), HEADER_BYTES + payload.len());
     assert_eq!(builder.payload(), payload);
-    builder.stamp(LogId { index: Index(index), term: Term(term) }, time_ms)
+    builder
+        .with_lease_time(time_ms / 2)
+        .stamp(LogId { index: Index(index), term: Term(term) }, time_ms)
 }
 
 fn sample() -> Entry {
@@ -34,7 +36,7 @@ fn sample() -> Entry {
 
 /// The checksum of a header, as `docs/internals/log-format.md` defines it.
 fn header_crc(header: &[u8]) -> u32 {
-    crc32c::crc32c(&[&header[0..4], &header[8..64]].concat())
+    crc32c::crc32c(&[&header[0..4], &header[8..72]].concat())
 }
 
 /// The bytes that `docs/internals/log-format.md` specifies.
@@ -43,12 +45,13 @@ fn entry_layout_matches_the_documented_format() {
     let entry = sample();
     let bytes = entry.bytes();
     let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight"));
-    assert_eq!(bytes[0..4], 73_u32.to_le_bytes());
+    assert_eq!(bytes[0..4], 81_u32.to_le_bytes());
     assert_eq!(bytes[4..8], header_crc(bytes).to_le_bytes());
     assert_eq!(bytes[8..12], crc32c::crc32c(b"a command").to_le_bytes());
     assert_eq!(bytes[12..16], [1, 0, 3, 0]);
     assert_eq!([16, 24, 32, 40, 48, 56].map(u64_at), [7, 12, 5, 1_700_000_000_000, 9, 4]);
-    assert_eq!(&bytes[64..], b"a command");
+    assert_eq!(u64_at(64), 850_000_000_000);
+    assert_eq!(&bytes[72..], b"a command");
 }
 
 #[test]
@@ -142,6 +145,7 @@ proptest! {
             group,
             log_id,
             time_ms,
+            lease_time_ms: time_ms / 2,
             proposal_id: ProposalId { boot_id: incarnation, sequence },
         };
         prop_assert_eq!(read.header(), expected);

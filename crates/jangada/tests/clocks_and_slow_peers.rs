@@ -1,7 +1,9 @@
-//! Clocks that jump, and a peer that hangs: neither harms a member.
+//! Clocks that jump, pauses, and peers that hang or only half answer.
 
 use crate::single_member;
-use crate::single_member::{Harness, Observed, THREE, TWO, builder, matched, propose};
+use crate::single_member::{
+    Harness, Observed, PEER_EPOCH_MS, THREE, TWO, builder, matched, propose,
+};
 use jangada::driver::{Event, LogRead, LogReader, ReadBatch};
 use jangada::net::PeerMessage;
 use jangada::raft::{HeartbeatResponse, Message, NodeId, ReadRound, RoleKind, Term};
@@ -29,10 +31,9 @@ fn round(harness: &Harness) -> u64 {
 fn cluster_time_never_goes_back_and_commands_proceed_despite_wall_clock_jumps() {
     let mut harness = Harness::leader();
     let mut random = fastrand::Rng::with_seed(3);
-    let begin_ms = 1_000 * HOUR_MS;
-    let (mut first_ms, mut time_ms) = (u64::MAX, 0);
+    let mut time_ms = 0;
     for sequence in 1..300 {
-        harness.wall_ms = begin_ms + random.u64(0..48 * HOUR_MS) - 24 * HOUR_MS;
+        harness.wall_ms = PEER_EPOCH_MS + random.u64(0..48 * HOUR_MS) - 24 * HOUR_MS;
         harness.now_us += 20_000;
         harness.step([propose(sequence), Event::Read(ReadBatch(sequence))]);
         let last = harness.member().status().last.0;
@@ -51,13 +52,60 @@ fn cluster_time_never_goes_back_and_commands_proceed_despite_wall_clock_jumps() 
         let status = harness.member().status();
         assert!(time_ms <= status.applied_state.time_ms, "the cluster's time fell");
         time_ms = status.applied_state.time_ms;
-        first_ms = first_ms.min(time_ms);
+        assert!(time_ms.abs_diff(PEER_EPOCH_MS + harness.now_us / 1000) < 1_000, "{sequence}");
         assert_eq!(status.soft_state.role, RoleKind::Leader);
         harness.observed.clear();
         harness.sent.clear();
     }
-    // The cluster time does not jump with it either: 300 steps of 20 ms.
-    assert!(time_ms - first_ms < 8_000, "{} ms", time_ms - first_ms);
+}
+
+/// Lets a leader's time pass in steps of 50 ms, in which both peers answer its heartbeats.
+fn lead_for(harness: &mut Harness, duration_us: u64) {
+    for _ in 0..duration_us / 50_000 {
+        harness.now_us += 50_000;
+        harness.step([alive(TWO, round(harness)), alive(THREE, round(harness))]);
+    }
+}
+
+#[test]
+fn a_pause_of_the_leader_does_not_count_as_lease_time() {
+    let mut harness = Harness::leader();
+    lead_for(&mut harness, 2_000_000);
+    let before_us = harness.member().status().lease_time_us;
+    assert!((1_900_000..=2_000_000).contains(&before_us), "{before_us}");
+
+    harness.now_us += 25_000_000;
+    lead_for(&mut harness, 1_000_000);
+    let status = harness.member().status();
+    assert_eq!(status.soft_state.role, RoleKind::Leader);
+    assert!((500_000..1_500_000).contains(&(status.lease_time_us - before_us)), "{status:?}");
+}
+
+#[test]
+fn a_leader_steps_down_if_only_its_heartbeats_are_answered() {
+    let mut harness = Harness::leader();
+    harness.answers_pings = false;
+    lead_for(&mut harness, 3_000_000);
+    assert!(harness.member().status().can_serve, "an election may take that long");
+
+    lead_for(&mut harness, 1_500_000);
+    let status = harness.member().status();
+    assert_eq!((status.soft_state.role, status.can_serve), (RoleKind::Follower, false));
+}
+
+#[test]
+fn a_follower_that_hears_the_leader_but_is_not_heard_cannot_serve() {
+    let mut harness = Harness::follower();
+    assert!(harness.member().status().can_serve);
+
+    harness.answers_pings = false;
+    harness.sleep_until(4_500_000, TWO, 1);
+    let status = harness.member().status();
+    assert_eq!((status.soft_state.leader, status.can_serve), (Some(TWO), false));
+
+    harness.answers_pings = true;
+    harness.sleep_until(5_500_000, TWO, 1);
+    assert!(harness.member().status().can_serve);
 }
 
 fn sent_bytes(harness: &Harness, to: NodeId) -> u64 {

@@ -71,8 +71,8 @@ mutants:
   bug: The time stamped on entries follows a clock that goes back
   seen: LogCabin ClusterClock
   edits:
-  - file: crates/jangada/src/member/mod.rs
-    before: self.time.next(self.now)
+  - file: crates/jangada/src/member/time.rs
+    before: self.time.stamp(self.now)
     after: self.now.wall_ms
 
 - name: merged_writes_keep_the_last_cut

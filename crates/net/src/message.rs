@@ -150,8 +150,34 @@ pub enum PeerMessage {
         /// The response, or why there is none.
         outcome: Result<Bytes, LeaderCallRejection>,
     },
+    /// Tests the control connections, and asks for the receiver's clock. The response is
+    /// [`PeerMessage::Pong`].
+    Ping {
+        /// The sender's monotonic clock, in microseconds; echoed.
+        sent_us: u64,
+        /// Whether the receiver should also send a ping, because a connection has just opened.
+        wants_ping: bool,
+    },
+    /// The response to a [`PeerMessage::Ping`].
+    Pong(Pong),
+    /// Tests that the entries connection carries more than one packet's worth of bytes.
+    Padding,
     /// A message for the receiving host itself, and not for one of its members.
     Host(HostMessage),
+}
+
+/// What a member says about itself in response to a ping.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Pong {
+    /// The time in the ping.
+    pub sent_us: u64,
+    /// The responder's wall clock, in milliseconds since the Unix epoch.
+    pub wall_ms: u64,
+    /// The last entry that the responder has applied.
+    pub applied: Index,
+    /// How many microseconds ago it last received [padding](PeerMessage::Padding) from the sender
+    /// of the ping; `u64::MAX` if it never has.
+    pub padding_age_us: u64,
 }
 
 /// Why a leader call was rejected.
@@ -235,7 +261,8 @@ impl PeerMessage {
             | PeerMessage::AdminRequest { .. }
             | PeerMessage::AdminResponse { .. }
             | PeerMessage::LeaderCall { .. }
-            | PeerMessage::LeaderCallResponse { .. } => ConnectionClass::Entries,
+            | PeerMessage::LeaderCallResponse { .. }
+            | PeerMessage::Padding => ConnectionClass::Entries,
             PeerMessage::Snapshot(_) => ConnectionClass::Snapshots,
             PeerMessage::Raft(_)
             | PeerMessage::ReadIndexRequest { .. }
@@ -245,6 +272,8 @@ impl PeerMessage {
             | PeerMessage::HashRequest { .. }
             | PeerMessage::HashResponse { .. }
             | PeerMessage::HashDiffers { .. }
+            | PeerMessage::Ping { .. }
+            | PeerMessage::Pong(_)
             | PeerMessage::Host(_) => ConnectionClass::Control,
         }
     }

@@ -38,13 +38,17 @@ pub struct Status {
     pub term: u64,
     /// The leader's ID, if known.
     pub leader: Option<u64>,
+    /// Whether requests to this member can be expected to succeed. This is the library's
+    /// [`can_serve`](jangada::Status::can_serve), unless a disk keeps the member from applying
+    /// entries. It stays true through an ordinary election.
+    pub can_serve: bool,
     /// The commit index.
     pub commit_index: u64,
     /// The last applied index.
     pub applied_index: u64,
     /// What this member may lack.
     pub startup: Startup,
-    /// Whether it has just started and knows no leader yet.
+    /// Whether it has just started, and has not been able to serve yet.
     pub is_starting: bool,
     /// Whether it is a learner.
     pub is_learner: bool,
@@ -60,6 +64,22 @@ pub struct Status {
     pub proposals_pending: u64,
     /// Failed proposals since the start.
     pub proposals_failed: u64,
+}
+
+impl Status {
+    /// Whether this member knows a leader, and [can serve](Status::can_serve) with it. That is what
+    /// clients mean when they ask for a leader.
+    #[must_use]
+    pub fn has_leader(&self) -> bool {
+        self.can_serve && self.leader.is_some()
+    }
+
+    /// Whether clients should turn to another member: this one cannot serve, and not because it has
+    /// only just started.
+    #[must_use]
+    pub fn is_unavailable(&self) -> bool {
+        !self.can_serve && !self.is_starting
+    }
 }
 
 /// A member's part in its cluster: status, time, disks and membership.

@@ -10,8 +10,14 @@ use crate::balancer::{Settings, shares};
 use crate::directory::{Directory, Entry};
 use crate::key::{Span, gaps};
 
-/// The replicas on one host, each with its log if it runs.
-pub(crate) type Survey = BTreeMap<GroupId, (Option<Status>, GroupStatus)>;
+/// What one host says about itself.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Survey {
+    /// Its member of the root group.
+    pub(crate) root: Status,
+    /// Its replicas, each with its log if it runs.
+    pub(crate) replicas: BTreeMap<GroupId, (Option<Status>, GroupStatus)>,
+}
 
 /// The cluster, as its hosts have just described it. `Display` prints it as tables.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -39,6 +45,11 @@ pub struct HostHealth {
     pub zone: String,
     /// Whether it has answered at that address within a second.
     pub is_up: bool,
+    /// Whether its member of the directory [can serve](Status::can_serve).
+    pub can_serve: bool,
+    /// By how many milliseconds its clock is ahead of the majority's, if it is more than a second
+    /// off.
+    pub stray_clock_ms: Option<i64>,
     /// Whether it votes for the directory.
     pub is_voter: bool,
     /// Whether its disk is too full for another replica.
@@ -97,6 +108,8 @@ pub struct ReplicaHealth {
     pub host: NodeId,
     /// `None` if the host has not answered, or lacks the replica.
     pub state: Option<GroupState>,
+    /// Whether it runs, and [can serve](Status::can_serve).
+    pub can_serve: bool,
     /// How many committed entries it has yet to apply, if it runs.
     pub lag: Option<u64>,
     /// The end of its log, if it runs. Of two replicas, the one with the higher pair has more.
@@ -125,13 +138,16 @@ impl Health {
         let ranges = || shards.iter().flat_map(|shard| &shard.ranges);
         let hosts = votes.iter().map(|(&id, &is_voter)| {
             let report = directory.report_of(id).cloned().unwrap_or_default();
-            let groups = surveys.get(&id).into_iter().flat_map(Survey::keys);
+            let root = surveys.get(&id).map(|survey| survey.root);
+            let groups = surveys.get(&id).into_iter().flat_map(|survey| survey.replicas.keys());
             let replicas = ranges().flat_map(|range| &range.replicas);
             HostHealth {
                 id,
                 address: report.address,
                 zone: report.zone,
-                is_up: surveys.contains_key(&id),
+                is_up: root.is_some(),
+                can_serve: root.is_some_and(|root| root.can_serve),
+                stray_clock_ms: root.and_then(|root| root.stray_clock_ms),
                 is_voter,
                 is_full: report.is_full,
                 is_draining: directory.is_draining(id),
@@ -163,8 +179,16 @@ impl Health {
         if !self.directory_has_leader {
             problems.push("the directory has no leader; start a majority of its voters".into());
         }
-        for HostHealth { id: NodeId(id), is_up, is_full, .. } in &self.hosts {
+        let can_any_serve = self.hosts.iter().any(|host| host.can_serve);
+        for host @ HostHealth { id: NodeId(id), is_up, is_full, .. } in &self.hosts {
             problems.extend((!is_up).then(|| format!("host {id} does not answer")));
+            if *is_up && !host.can_serve && can_any_serve {
+                problems.push(format!("host {id} cannot serve the directory; its log says why"));
+            }
+            if let Some(offset_ms) = host.stray_clock_ms {
+                let seconds = offset_ms / 1000;
+                problems.push(format!("the clock of host {id} is {seconds:+} s off"));
+            }
             problems.extend(is_full.then(|| format!("the disk of host {id} is full")));
         }
         let is_up = |id| self.hosts.iter().any(|host| host.id == id && host.is_up);
@@ -183,7 +207,11 @@ impl Health {
                 }
                 for replica in range.replicas.iter().filter(|replica| is_up(replica.host)) {
                     match &replica.state {
-                        Some(GroupState::Running) => {}
+                        Some(GroupState::Running) if replica.can_serve => {}
+                        Some(GroupState::Running) if range.leader.is_none() => {}
+                        Some(GroupState::Running) => {
+                            add(format!("cannot serve on host {}", replica.host.0));
+                        }
                         Some(state) => add(format!("is {state:?} on host {}", replica.host.0)),
                         None => add(format!("is missing on host {}", replica.host.0)),
                     }
@@ -193,7 +221,7 @@ impl Health {
         problems
     }
 
-    /// The health in the Prometheus text format 0.0.4, with six series for each host and for each
+    /// The health in the Prometheus text format 0.0.4, with a few series for each host and for each
     /// shard. All names begin with `jangada_shards_`.
     #[must_use]
     pub fn to_prometheus(&self) -> String {
@@ -222,8 +250,10 @@ impl Health {
 /// A metric's name, its help text and its value.
 type Metric<T> = (&'static str, &'static str, fn(&T) -> u64);
 
-const HOST_METRICS: [Metric<HostHealth>; 6] = [
+const HOST_METRICS: [Metric<HostHealth>; 8] = [
     ("host_up", "Whether the host answers.", |host| host.is_up.into()),
+    ("host_can_serve", "Whether it can serve the directory.", |host| host.can_serve.into()),
+    ("host_clock_stray", "Whether its clock is off.", |host| host.stray_clock_ms.is_some().into()),
     ("host_full", "Whether its disk is full.", |host| host.is_full.into()),
     ("host_draining", "Whether its replicas are to leave.", |host| host.is_draining.into()),
     ("host_replicas", "Its replicas.", |host| host.replicas),
@@ -236,7 +266,8 @@ const SHARD_METRICS: [Metric<RangeHealth>; 6] = [
     ("ranges", "The shard's ranges.", |_| 1),
     ("leaderless_ranges", "Those without a leader.", |range| range.leader.is_none().into()),
     ("troubled_replicas", "Replicas that do not serve.", |range| {
-        range.replicas.iter().filter(|own| own.state != Some(GroupState::Running)).count() as u64
+        let serves = |own: &&ReplicaHealth| own.can_serve && own.state == Some(GroupState::Running);
+        (range.replicas.len() - range.replicas.iter().filter(serves).count()) as u64
     }),
     ("lag_entries", "What the slowest replicas have yet to apply.", RangeHealth::lag),
     ("bytes", "The shard's size.", |range| range.bytes),
@@ -260,18 +291,19 @@ pub(crate) fn expose(
 
 impl RangeHealth {
     fn of(Entry { range, action, load, .. }: &Entry, surveys: &BTreeMap<NodeId, Survey>) -> Self {
-        let seen = || surveys.values().filter_map(|survey| survey.get(&range.group));
+        let seen = || surveys.values().filter_map(|survey| survey.replicas.get(&range.group));
         let logs = || seen().filter_map(|(log, _)| log.as_ref());
         let leader = logs().filter(|log| log.is_leader).max_by_key(|log| log.term);
         let commit = logs().map(|log| log.commit).max().unwrap_or_default();
         let newest = seen().map(|(_, status)| status).max_by_key(|status| status.applied);
         let newest = newest.filter(|own| own.applied >= range.applied && !own.hosts.is_empty());
         let replicas = newest.map_or(&range.hosts, |status| &status.hosts).iter().map(|&host| {
-            let own = surveys.get(&host).and_then(|survey| survey.get(&range.group));
+            let own = surveys.get(&host).and_then(|survey| survey.replicas.get(&range.group));
             let log = own.and_then(|(log, _)| *log);
             ReplicaHealth {
                 host,
                 state: own.map(|(_, status)| status.state.clone()),
+                can_serve: log.is_some_and(|log| log.can_serve),
                 lag: log.map(|log| commit.0.saturating_sub(log.applied.0)),
                 last: log.map(|log| (log.last_term, log.last)),
             }

@@ -42,8 +42,7 @@ impl<R> std::fmt::Debug for LessorDriver<R> {
 }
 
 impl<R: Runtime> LessorDriver<R> {
-    /// Creates the driver of a lessor that does not lead yet. `clock` is the member's own clock. In
-    /// a simulation it drifts from the one that times requests.
+    /// Creates the driver of a lessor that does not lead yet. `clock` times its steps.
     pub fn new(member: KvMember<R>, lessor: Lessor, clock: R, spawn: Spawn) -> LessorDriver<R> {
         LessorDriver { member, clock, spawn, lessor: RefCell::new(lessor), progress: Notify::new() }
     }
@@ -65,7 +64,7 @@ impl<R: Runtime> LessorDriver<R> {
     }
 
     fn now_us(&self) -> u64 {
-        u64::try_from(self.clock.now().as_micros()).unwrap_or(u64::MAX)
+        u64::try_from(self.member.lease_time().as_micros()).unwrap_or(u64::MAX)
     }
 
     /// Steps the lessor and proposes its commands. A standby counts no leases; once it is opened,

@@ -300,8 +300,12 @@ impl<R: Runtime> Store for KvMember<R> {
     }
 }
 
+/// How often a request that waits for the lessor asks whether this member can still serve.
+const AVAILABILITY_POLL: Duration = Duration::from_millis(250);
+
 /// Sends a request about `count` leases to the leader, and retries until the request timeout.
-/// That is safe because the requests are idempotent.
+/// That is safe because the requests are idempotent. A member that cannot serve gives up earlier,
+/// so that the client can still renew through another one.
 async fn ask_lessor(
     member: &KvMember<impl Runtime>,
     request: &LeaseInternalRequest,
@@ -321,8 +325,19 @@ async fn ask_lessor(
             }
         }
     };
-    let answered = member.within(member.request_timeout(), answered).await;
-    answered.unwrap_or(Err(RequestError::Timeout))
+    let mut answered = std::pin::pin!(answered);
+    let deadline = member.now() + member.request_timeout();
+    loop {
+        if let Some(answer) = member.within(AVAILABILITY_POLL, answered.as_mut()).await {
+            return answer;
+        }
+        if member.status().is_unavailable() {
+            return Err(RequestError::NoLeader);
+        }
+        if member.now() >= deadline {
+            return Err(RequestError::Timeout);
+        }
+    }
 }
 
 fn encoded(command: &Command) -> BytesMut {

@@ -13,7 +13,7 @@ use crate::options::Identity;
 use crate::section::{Listed, Section};
 
 /// The version of the format. Others are rejected.
-pub(crate) const FORMAT_VERSION: u32 = 2;
+pub(crate) const FORMAT_VERSION: u32 = 3;
 
 /// The first bytes of a segment header.
 const MAGIC: [u8; 8] = *b"jangada\0";

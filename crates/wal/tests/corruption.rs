@@ -129,12 +129,12 @@ fn foreign_directories_and_newer_formats_get_specific_errors() {
     let mut newer = truth.state.clone();
     let contents = newer.contents(name);
     let length = u32::from_le_bytes([contents[12], contents[13], contents[14], contents[15]]);
-    contents[16] = 3;
+    contents[16] = 9;
     let crc = crc32c::crc32c(&contents[12..length as usize]);
     contents[8..12].copy_from_slice(&crc.to_le_bytes());
     contents[SECTOR] ^= 1;
     let opened = Wal::open(FaultDisk::new(newer), options(2), Index(0));
-    assert!(matches!(opened, Err(OpenError::Format { found: 3 })));
+    assert!(matches!(opened, Err(OpenError::Format { found: 9 })));
 
     let mut mixed = truth.state;
     let contents = mixed.contents(name);

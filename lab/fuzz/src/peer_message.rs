@@ -103,7 +103,10 @@ fn bounded(message: &PeerMessage) {
             term.0 <= NUMBER_MAX && split.is_none_or(|(_, index)| index.0 <= NUMBER_MAX)
         }
         PeerMessage::Host(HostMessage::Present { applied }) => applied.0 <= NUMBER_MAX,
+        PeerMessage::Pong(pong) => pong.applied.0 <= NUMBER_MAX,
         PeerMessage::Host(_)
+        | PeerMessage::Ping { .. }
+        | PeerMessage::Padding
         | PeerMessage::EntriesResponse { .. }
         | PeerMessage::Snapshot(_)
         | PeerMessage::AdminRequest { .. }
@@ -168,7 +171,7 @@ fn seal_proposals(fixed: &mut [u8], payloads: &[u8]) {
 /// A valid message whose type and fields come from the input.
 pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
     let raft = |message| PeerMessage::Raft(message);
-    match input.byte() % 21 {
+    match input.byte() % 24 {
         0 => {
             let (term, last) = (Term(input.small()), log_id(input));
             raft(Message::PreVoteRequest(PreVoteRequest { term, last }))
@@ -232,6 +235,14 @@ pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
         },
         19 => PeerMessage::ClaimDeclined { term: Term(input.small()) },
         20 => PeerMessage::Host(host_message(input)),
+        21 => PeerMessage::Ping { sent_us: input.number(), wants_ping: input.byte() & 1 == 1 },
+        22 => PeerMessage::Pong(jangada_net::Pong {
+            sent_us: input.number(),
+            wall_ms: input.number(),
+            applied: Index(input.small()),
+            padding_age_us: input.number(),
+        }),
+        23 => PeerMessage::Padding,
         _ => {
             let (first, last) = (log_id(input), Index(input.small()));
             PeerMessage::EntriesRequest { first, last }

@@ -124,5 +124,8 @@ fn is_periodic(message: &PeerMessage) -> bool {
         message,
         PeerMessage::Raft(Message::Heartbeat(_) | Message::HeartbeatResponse(_))
             | PeerMessage::Host(HostMessage::State(_))
+            | PeerMessage::Ping { .. }
+            | PeerMessage::Pong(_)
+            | PeerMessage::Padding
     )
 }

@@ -203,8 +203,8 @@ mutants:
   finders: [sharded histories]
   edits:
   - file: crates/shards/src/router/mod.rs
-    before: age < LEADER_SILENCE
-    after: age < LEADER_SILENCE || true
+    before: status.can_serve && status.leader.is_some()
+    after: status.leader.is_some()
 
 - name: copies_of_the_directory_are_ordered_by_round
   bug: A host that restarts without a quorum replaces its saved routes by older ones

@@ -29,7 +29,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has no leader, or waits to join."
+          summary: "{{ $labels.instance }} has no leader, cannot serve, or waits to join."
           description: Read its /readyz, and check the network between the peer ports.
       - alert: JangadaFrequentElections
         expr: >-
@@ -158,6 +158,13 @@ groups:
         annotations:
           summary: The members of {{ $labels.job }} are not the declared servers.
           description: The leader's log and page say why.
+      - alert: JangadaClockStray
+        expr: abs(jangada_clock_offset_seconds{job="jangada"}) > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of {{ $labels.instance }} is {{ $value }} s off.
+          description: Check its time service. The cluster time is right while a majority is.
       - alert: JangadaCertificateExpires
         expr: jangada_certificate_not_after_timestamp_seconds{job="jangada"} - time() < 14 * 86400
         labels: {severity: warning}

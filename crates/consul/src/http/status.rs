@@ -40,7 +40,8 @@ impl Report {
     pub(super) fn of(self, cluster: &impl Cluster, settings: &Settings) -> Result<Value> {
         let datacenter = &settings.datacenter;
         let leader = || {
-            let id = cluster.status().leader;
+            let status = cluster.status();
+            let id = status.leader.filter(|_| status.can_serve);
             cluster
                 .members()
                 .iter()

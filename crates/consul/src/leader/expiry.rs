@@ -115,9 +115,9 @@ fn end_timer(txn: &mut Transaction<'_>, path: &str) -> Result<()> {
 /// Returns the keys whose lock-delay is over, but still has a record.
 fn keys_with_ended_delay(txn: &mut Transaction<'_>) -> Result<Vec<String>> {
     let mut keys = Vec::new();
-    for until_ms in txn.records::<u64>(DELAYS)? {
-        if *until_ms <= txn.time_ms()? {
-            keys.push(until_ms.path_after(DELAYS));
+    for delay_ms in txn.records::<u64>(DELAYS)? {
+        if kv::rest_of_delay(txn, &delay_ms)?.is_zero() {
+            keys.push(delay_ms.path_after(DELAYS));
         }
     }
     Ok(keys)

@@ -10,8 +10,8 @@ mod views;
 mod writes;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use crate::error::{Error, Need, Result};
 use crate::metrics::Metrics;
 use crate::settings::Settings;
-use crate::storage::{Budget, Identity, Plan, Transaction};
+use crate::storage::{Ages, Budget, Identity, Plan, Transaction};
 use views::Views;
 pub(crate) use views::Wait;
 
@@ -33,10 +33,6 @@ pub(crate) use views::Wait;
 /// each cost an attempt, and so does each compaction or change of roles that overtakes the
 /// transaction.
 const RUNS_MAX: usize = 16;
-
-/// How long a member may be without a leader before it counts as cut off from the cluster. This
-/// allows for several elections at the default timeout.
-const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 
 /// The least time between two warnings of a kind. Every probe could cause one.
 const WARNING_INTERVAL_MS: u64 = 30_000;
@@ -54,11 +50,12 @@ pub(crate) struct Member<B> {
     views: Views,
     /// When this member last knew a leader, in milliseconds of its own clock.
     leader_seen_ms: AtomicU64,
-    /// Whether this member has known no leader for more than [`CUT_OFF_AFTER`].
+    /// Whether this member could not serve at the last [tick](Member::tick).
     is_cut_off: AtomicBool,
     /// Wakes the blocking queries when the member becomes cut off, because they would hear of no
     /// further change.
     cut_off: Notify,
+    ages: Mutex<Ages>,
     failed_updates: Warnings,
 }
 
@@ -158,18 +155,21 @@ impl<B: MemberApi> Member<B> {
             leader_seen_ms,
             is_cut_off: AtomicBool::new(false),
             cut_off: Notify::new(),
+            ages: Mutex::default(),
             failed_updates: Warnings::default(),
         }
     }
 
-    /// Tracks whether this member has a leader, and drops the cached views during a quarantine.
-    /// Must be called several times a second.
+    /// Tracks whether this member has a leader and how old its revisions are, and drops the cached
+    /// views during a quarantine. Must be called several times a second.
     pub(crate) fn tick(&self) {
         let status = self.api.status();
-        if status.leader.is_some() {
+        let revision = self.api.store().read().revision();
+        self.ages().note(revision, self.api.now());
+        if status.has_leader() {
             self.leader_seen_ms.store(self.api.now().as_millis() as u64, Ordering::Relaxed);
         }
-        let is_cut_off = self.time_without_leader().is_some_and(|time| time > CUT_OFF_AFTER);
+        let is_cut_off = status.is_unavailable();
         if !self.is_cut_off.swap(is_cut_off, Ordering::Relaxed) && is_cut_off {
             self.cut_off.notify_waiters();
         }
@@ -184,7 +184,21 @@ impl<B: MemberApi> Member<B> {
     /// that allow stale reads use this time to limit the age of an answer.
     pub(crate) fn time_without_leader(&self) -> Option<Duration> {
         let seen = || Duration::from_millis(self.leader_seen_ms.load(Ordering::Relaxed));
-        self.api.status().leader.is_none().then(|| self.api.now().saturating_sub(seen()))
+        (!self.api.status().has_leader()).then(|| self.api.now().saturating_sub(seen()))
+    }
+
+    fn ages(&self) -> MutexGuard<'_, Ages> {
+        self.ages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives a transaction the ages of all revisions so far, after the pause that it has asked for.
+    async fn update_ages(&self, budget: &mut Budget, pause: Duration) {
+        if !pause.is_zero() {
+            self.api.pause(pause).await;
+        }
+        let revision = self.api.store().read().revision();
+        let ages = budget.ages.get_or_insert_with(|| Box::new(self.ages().clone()));
+        ages.note_exactly(revision, self.api.now());
     }
 
     pub(crate) fn is_cut_off(&self) -> bool {
@@ -221,9 +235,9 @@ impl<B: MemberApi> Member<B> {
                 return Ok(());
             }
         }
-        self.api.read_barrier().await.map_err(|error| match self.api.status().leader {
-            None => RequestError::NoLeader.into(),
-            Some(_) => error.into(),
+        self.api.read_barrier().await.map_err(|error| match self.api.status().has_leader() {
+            false => RequestError::NoLeader.into(),
+            true => error.into(),
         })
     }
 
@@ -244,7 +258,8 @@ impl<B: MemberApi> Member<B> {
         let mut runs = 1;
         let memory = ResponseMemory::new(&caller.share);
         let is_limited = caller.identity != Identity::Member;
-        let mut budget = Budget { has_thread: false, memory, is_limited, time_ms: None };
+        let mut budget =
+            Budget { has_thread: false, memory, is_limited, time_ms: None, ages: None };
         loop {
             let (result, plan);
             (result, plan, budget) = match budget.has_thread {
@@ -262,6 +277,9 @@ impl<B: MemberApi> Member<B> {
                     Ok(()) => budget.time_ms = Some(self.api.time_ms()),
                     Err(error) => return (Err(error.into()), plan),
                 },
+                Err(Error::Needs(Need::Ages { pause })) => {
+                    Box::pin(self.update_ages(&mut budget, pause)).await;
+                }
                 // The next attempt begins at the current revision, and with the current roles.
                 Err(Error::Store(KvError::Compacted | KvError::AuthOldRevision)) => {}
                 result => return (result, plan.with_memory(budget.memory)),

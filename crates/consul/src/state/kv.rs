@@ -13,8 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::paths::{self, DELAYS, KV, META};
 use super::sessions::{self, Behavior};
-use crate::error::{Error, Result};
-use crate::storage::{Record, Right, Row, Transaction, UNCOMMITTED};
+use crate::error::{Error, Need, Result};
+use crate::storage::{
+    AGE_MAX, AGE_PRECISION, Record, Right, Row, Stored, Transaction, UNCOMMITTED,
+};
 
 /// The longest key that can be locked. The command that ends its session names it seven times.
 const LOCKED_KEY_BYTES_MAX: usize = 16 << 10;
@@ -360,17 +362,27 @@ pub(super) fn revoke_lock(
         }
     }
     if !delay.is_zero() {
-        let until_ms = txn.time_ms()? + delay.as_millis() as u64;
-        txn.put_record(&format!("{DELAYS}{key}"), &until_ms);
+        let delay_ms = delay.as_nanos().div_ceil(1_000_000) as u64;
+        txn.put_record(&format!("{DELAYS}{key}"), &delay_ms);
     }
     Ok(())
 }
 
+/// How long a lock-delay may still last. Its record holds its length in milliseconds.
+pub(crate) fn rest_of_delay(txn: &Transaction<'_>, delay_ms: &Stored<u64>) -> Result<Duration> {
+    let length = Duration::from_millis(delay_ms.value).min(AGE_MAX);
+    Ok(length.saturating_sub(txn.age_of(delay_ms.modify_index)?))
+}
+
 /// Whether a lock-delay still prevents locking `key`.
 fn is_delayed(txn: &mut Transaction<'_>, key: &str) -> Result<bool> {
-    match txn.record::<u64>(&format!("{DELAYS}{key}"))? {
-        Some(until_ms) => Ok(txn.time_ms()? < *until_ms),
-        None => Ok(false),
+    let Some(delay_ms) = txn.record::<u64>(&format!("{DELAYS}{key}"))? else { return Ok(false) };
+    match rest_of_delay(txn, &delay_ms)? {
+        Duration::ZERO => Ok(false),
+        // The delay may really be over. Many clients ask for one of a millisecond, and would wait
+        // for seconds after a refusal.
+        pause if pause <= AGE_PRECISION => Err(Error::Needs(Need::Ages { pause })),
+        _ => Ok(true),
     }
 }
 

@@ -7,9 +7,9 @@
 //! ```text
 //!  0 s   The client renews s1 for the last time.
 //! 20 s   The lease expires, after twice the TTL. The leader ends s1, releases app/leader,
-//!        and writes "35 s" to delay/app/leader.
+//!        and writes "15 s" to delay/app/leader.
 //! 25 s   The session s2 tries to lock app/leader, and gets false.
-//! 35 s   s2 can lock app/leader.
+//! 35 s   That record is 15 s old (`storage/ages.rs`), so s2 can lock app/leader.
 //! ```
 //!
 //! A lock that its holder releases has no delay.
@@ -25,7 +25,7 @@ use super::paths::{self, Kind, SESSIONS};
 use super::records::{Check, Status};
 use super::{kv, timers};
 use crate::error::{Error, Result};
-use crate::storage::{Record, Right, Stored, Transaction};
+use crate::storage::{AGE_MAX, Record, Right, Stored, Transaction};
 
 /// The ID of the check for the liveness of a node's agent. On a node without an agent, it is not
 /// stored, and always passes.
@@ -36,7 +36,7 @@ pub(crate) const SERF_HEALTH: &str = "serfHealth";
 const TTL_FACTOR: u64 = 2;
 
 /// The longest lock-delay that takes effect, as in Consul.
-const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
+const LOCK_DELAY_MAX: Duration = AGE_MAX;
 
 /// The stored record of a session.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

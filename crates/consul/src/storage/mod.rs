@@ -12,6 +12,7 @@
 //!    `peek_list`.
 
 mod access;
+mod ages;
 mod json;
 mod plan;
 mod spans;
@@ -21,6 +22,7 @@ use bytes::Bytes;
 use jangada_kv::ReadHandle;
 
 pub(crate) use access::{Identity, Right};
+pub(crate) use ages::{AGE_MAX, AGE_PRECISION, Ages};
 pub(crate) use json::{count_json_values, write_indented};
 pub(crate) use plan::Plan;
 pub(crate) use spans::{Span, Spans};

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::{ControlFlow, Deref};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -59,6 +60,8 @@ pub(crate) struct Budget {
     pub(crate) is_limited: bool,
     /// The cluster time in Unix milliseconds, or `None` until the transaction has asked for it.
     pub(crate) time_ms: Option<u64>,
+    /// The ages of the revisions, or `None` until the transaction has asked for one.
+    pub(crate) ages: Option<Box<super::Ages>>,
 }
 
 /// A value that is stored as JSON.
@@ -189,6 +192,13 @@ impl<'a> Transaction<'a> {
     /// transaction fails, and the member runs it again with the time.
     pub(crate) fn time_ms(&self) -> Result<u64> {
         self.budget.time_ms.ok_or(Error::Needs(Need::Time))
+    }
+
+    /// Returns how long ago `revision` was written, at least. If the budget cannot tell yet, the
+    /// transaction fails, and the member runs it again with the ages.
+    pub(crate) fn age_of(&self, revision: i64) -> Result<Duration> {
+        let age = self.budget.ages.as_ref().and_then(|ages| ages.of(revision));
+        age.ok_or(Error::Needs(Need::Ages { pause: Duration::ZERO }))
     }
 
     /// Lets the writes use the reserve above the quota. That is for changes of health and for ends

@@ -241,7 +241,7 @@ async fn a_watch_that_requires_a_leader_waits_while_its_member_starts() {
 }
 
 #[tokio::test]
-async fn a_watch_that_requires_a_leader_is_cancelled_without_one() {
+async fn a_watch_that_requires_a_leader_is_cancelled_if_the_member_cannot_serve() {
     let election_timeout = Duration::from_millis(20);
     let server = Server::with(Settings { election_timeout, ..Settings::default() }).await;
     let wants = |request: &mut tonic::Request<()>| {
@@ -252,7 +252,7 @@ async fn a_watch_that_requires_a_leader_is_cancelled_without_one() {
     let mut without = Watching::open(&server).await;
     with.create(on("a")).await;
     without.create(on("a")).await;
-    server.fake.script(|script| script.leader = None);
+    server.fake.script(|script| script.is_half_connected = true);
     let status = with.try_next().await.expect_err("there is no leader");
     assert_eq!(
         (status.code(), status.message()),

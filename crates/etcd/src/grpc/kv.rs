@@ -197,7 +197,7 @@ async fn admit_write<B: MemberApi>(
                 permit = &mut permit => return Ok(permit),
                 () = context.api.pause(wait) => {}
             }
-            if context.api.status().leader.is_none() {
+            if !context.api.status().has_leader() {
                 return Err(ApiError::NotProposed);
             }
         }

@@ -35,7 +35,7 @@ pub(crate) async fn status<B: MemberApi>(
         add_full_disks(&mut alarms, [status.member_id]);
     }
     let mut errors = Vec::new();
-    if status.leader.is_none() {
+    if !status.has_leader() {
         errors.push(ApiError::NoLeader.text().to_owned());
     }
     errors.extend(

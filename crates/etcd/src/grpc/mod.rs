@@ -372,7 +372,7 @@ pub(crate) async fn check_call<B: MemberApi>(
 ) -> Result<(), ApiError> {
     let mut status = context.api.status();
     // Clients reconnect as soon as a member listens, and `etcdctl watch` exits without a leader.
-    while status.is_starting && status.leader.is_none() && wants_leader(credentials.headers) {
+    while status.is_starting && wants_leader(credentials.headers) {
         context.api.pause(LEADER_POLL).await;
         status = context.api.status();
     }
@@ -427,7 +427,7 @@ fn check_metadata(
     {
         return Err(ApiError::InvalidClientApiVersion);
     }
-    if status.leader.is_none() && wants_leader(metadata) {
+    if !status.has_leader() && wants_leader(metadata) {
         return Err(ApiError::NoLeader);
     }
     Ok(())

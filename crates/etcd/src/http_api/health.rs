@@ -1,7 +1,7 @@
 //! `/health`, `/livez` and `/readyz`, with etcd's bodies and reasons.
 //!
 //! A member is alive if it can read its store; one that fails `/livez` should be restarted. It is
-//! ready if it is connected to the cluster and its data is intact; one that fails `/readyz` should
+//! ready if it can serve, a read succeeds and its data is intact; one that fails `/readyz` should
 //! receive no requests.
 
 use http::{Method, StatusCode, Uri};
@@ -69,7 +69,7 @@ async fn check_health<B: MemberApi>(
     let status = context.api.status();
     if status.startup == Startup::Crashed {
         // Alarms must not be reported from a stale state either.
-        if read == Read::Linearizable && status.leader.is_none() {
+        if read == Read::Linearizable && !status.has_leader() {
             return Err("RAFT NO LEADER".to_owned());
         }
         check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))?;
@@ -83,7 +83,7 @@ async fn check_health<B: MemberApi>(
             return Err(format!("ALARM {name}"));
         }
     }
-    if read == Read::Linearizable && context.api.status().leader.is_none() {
+    if read == Read::Linearizable && !context.api.status().has_leader() {
         return Err("RAFT NO LEADER".to_owned());
     }
     check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))?;
@@ -164,6 +164,11 @@ async fn check<B: MemberApi>(
         }
         "serializable_read" => check_read(context, Read::Serializable).await.map_err(range_error),
         "linearizable_read" => {
+            // A read uses only one class of connection, so it may succeed although no write would.
+            let status = context.api.status();
+            if status.leader.is_some() && status.is_unavailable() {
+                return Err("the member knows a leader, but cannot serve; see its log".to_owned());
+            }
             check_read(context, Read::Linearizable).await.map_err(range_error)?;
             // An operator who waits for this member may then stop the next, and needs this vote.
             match context.api.status().is_recovering {

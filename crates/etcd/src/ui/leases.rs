@@ -199,7 +199,7 @@ async fn scan<B: MemberApi>(
 async fn remaining<B: MemberApi>(context: &Context<B>, ids: Vec<i64>) -> BTreeMap<i64, i64> {
     let (api, mut remaining) = (&context.api, BTreeMap::new());
     let (status, is_standby) = (api.status(), api.store().read().standby_epoch().is_some());
-    if ids.is_empty() || status.leader.is_none() || status.is_learner || is_standby {
+    if ids.is_empty() || !status.has_leader() || status.is_learner || is_standby {
         return remaining;
     }
     let seconds = tokio::select! {

@@ -665,10 +665,19 @@ function problemsOfMember({ name, report, lags, isLate, behind }, alarms, add) {
       "It repairs itself from a snapshot. Check its memory and its disk.");
   } else if (report.needs_snapshot) {
     add("warn", `${name} serves no requests until it has received a snapshot.`, "Wait for it.");
+  } else if (report.cannot_serve && !report.is_disk_full) {
+    add("bad", `${name} knows a leader, but cannot serve.`,
+      "Its log says why. Check its disk, the firewall rules for both directions, and the MTU.");
   } else if (lags) {
     add("warn", `${name} is ${isLate ? "up to " : ""}${count(behind, "entry", "entries")} behind.`,
       "Its serializable reads and its watches are late. If the number does not fall, check its " +
       "disk, its processors and its network.");
+  }
+  if (report.stray_clock_ms) {
+    const direction = report.stray_clock_ms < 0 ? "behind" : "ahead of";
+    add("warn", `The clock of ${name} is ${duration(Math.abs(report.stray_clock_ms))} ` +
+      `${direction} the others.`,
+    "Check its time service. The cluster time is right while a majority of the clocks is.");
   }
   if (1000 <= stalled || 100 <= load.sync_mean_ms) {
     add("warn", `The disk of ${name} is slow: a sync takes ` +

@@ -39,8 +39,8 @@ pub use crate::member::{
 };
 pub use crate::member::{
     Bound, Effect, Event, LogBatch, LogPurge, LogRead, LogReader, LogWritten, MachineWork, Member,
-    MemberStart, Now, Observer, Overshoot, PeerRejection, PeerSnapshots, Peers, ReadBatch,
-    RecoveryReport, RepairCommand, RepairResult, RequestId, SnapshotWork, ViewRequest,
+    MemberStart, Now, Observer, Overshoot, PeerRejection, PeerSnapshots, Peers, PingResults,
+    ReadBatch, RecoveryReport, RepairCommand, RepairResult, RequestId, SnapshotWork, ViewRequest,
 };
 
 use crate::handle::ReadError;

@@ -23,7 +23,7 @@ use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
 use crate::member::{
     AwaitedSplit, ChangeError, Event, GroupChange, GroupEvent, GroupId, LogBatch, LogWritten,
-    Member, Now, Options, Peers, Status, StopReason, TransferError,
+    Member, Now, Options, Peers, PingResults, Status, StopReason, TransferError,
 };
 
 /// The methods that the root member and the hosted members have in common.
@@ -50,6 +50,7 @@ pub(super) struct Stepped {
 /// The member of the root group.
 pub(super) trait RootMember: AnyMember {
     fn options(&self) -> &Options;
+    fn ping_results(&self) -> Arc<PingResults>;
     /// Returns the underlying [`Driver`](crate::driver::Driver), for downcasting.
     fn driver_as_any(&mut self) -> &mut dyn Any;
     /// Collects the requests of the member's handles. Returns [`Inbox::Filled`] if the member then
@@ -164,6 +165,10 @@ impl Stepped {
 impl<M: StateMachine> RootMember for ServingDriver<M> {
     fn options(&self) -> &Options {
         self.member().options()
+    }
+
+    fn ping_results(&self) -> Arc<PingResults> {
+        Arc::clone(self.member().ping_results())
     }
 
     fn driver_as_any(&mut self) -> &mut dyn Any {

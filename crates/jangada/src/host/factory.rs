@@ -52,6 +52,7 @@ pub(super) struct MemberPlan {
     pub(super) level: u16,
     pub(super) options: Options,
     pub(super) budgets: Arc<Budgets>,
+    pub(super) ping_results: Arc<crate::member::PingResults>,
 }
 
 /// A state machine whose log is not open yet.
@@ -249,7 +250,11 @@ impl MemberPlan {
     /// member.
     fn into_start(self, saved: Option<SavedState>) -> (MemberStart, Hosting) {
         let OpenedLog { recovered, time_ms } = *self.log;
-        let hosting = Hosting { budgets: self.budgets, recovered_at: recovered.recovered_at };
+        let hosting = Hosting {
+            budgets: self.budgets,
+            ping_results: self.ping_results,
+            recovered_at: recovered.recovered_at,
+        };
         let start = MemberStart {
             id: self.place.member,
             group: self.place.group.0,

@@ -210,6 +210,7 @@ impl Members {
             level: self.factory.level(),
             options: self.options,
             budgets: self.budgets.clone(),
+            ping_results: self.ping_results.clone(),
         };
         self.jobs.queue_opening(&opening.lease, "start", move || match machine.start(plan) {
             Ok(member) => Outcome::Started(member),

@@ -43,7 +43,9 @@ use super::table::{AfterClosing, Key, Stage, Table};
 use super::upgrades::FIRST_LEVEL;
 use crate::handle::Inbox;
 use crate::log::requests::{LogResponse, Origin};
-use crate::member::{Budgets, Event, GroupId, Now, Options, Place, StartError, StopReason};
+use crate::member::{
+    Budgets, Event, GroupId, Now, Options, PingResults, Place, StartError, StopReason,
+};
 
 /// Limits the full steps in one iteration. This many steps take a millisecond or two, during which
 /// heartbeats and the root member wait, and are enough to share the cost of a write to the log.
@@ -69,6 +71,8 @@ pub(super) struct Members {
     pub(super) options: Options,
     /// The budgets that the hosted members of all threads share.
     pub(super) budgets: Arc<Budgets>,
+    /// What the root member's pings have found, which the hosted members read.
+    pub(super) ping_results: Arc<PingResults>,
     pub(super) balances_leaders: bool,
     pub(super) uses_fast_path: bool,
     /// Whether the host calls the inspection methods of [`HostIo`].
@@ -139,6 +143,7 @@ impl Members {
             factory: factory.clone(),
             options,
             budgets: budgets.clone(),
+            ping_results: root.ping_results(),
             balances_leaders,
             uses_fast_path: true,
             is_inspected: false,

@@ -218,6 +218,8 @@ pub(super) fn not_sent(to: NodeId, message: PeerMessage, error: &SendError) -> O
     }
     let PeerMessage::Forward(proposals) = message else {
         return match message.class() {
+            // Nothing waits for padding, and the next round repeats it.
+            _ if message == PeerMessage::Padding => None,
             ConnectionClass::Snapshots => Some(Event::SnapshotsLost(to)),
             ConnectionClass::Entries => Some(Event::ConnectionLost(to)),
             // The protocol repeats a dropped control message.

@@ -59,6 +59,7 @@ impl Members {
         if !is_trusted || envelope.host > HOST_ID_MAX {
             return;
         }
+        self.ping_results.count_traffic(envelope.host, &envelope.message);
         match self.shared.mailbox.thread_of(GroupId(envelope.route.group)) {
             0 => self.route(envelope, io),
             thread => self.out.post_to(thread, Note::Arrived(envelope)),

@@ -56,6 +56,11 @@ impl Connections {
         Arc::clone(&self.connected)
     }
 
+    /// The peers to which the control connection is open, whether or not they answer.
+    pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.open.keys().copied()
+    }
+
     /// A number that changes whenever the connected peers do.
     pub(super) fn version(&self) -> u64 {
         self.version
@@ -142,6 +147,7 @@ impl<M: StateMachine> Member<M> {
             self.hashes.ask_again(peer);
         }
         self.connections.up(peer, self.now.monotonic_us);
+        self.send_ping(peer, true);
         self.input(Input::PeerUp(peer));
         if self.leader() == Some(peer) {
             self.reads.ask_again();
@@ -165,6 +171,7 @@ impl<M: StateMachine> Member<M> {
     /// Handles a new entries connection. Earlier appends were lost, so a leader probes the peer at
     /// once. A follower learns nothing about who leads from it.
     pub(super) fn entries_connection_up(&mut self, peer: NodeId) {
+        self.send_padding(peer);
         self.proposals.connection_up(peer);
         for (to, response) in std::mem::take(&mut self.connections.unsent) {
             match to == peer {

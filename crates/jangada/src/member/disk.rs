@@ -130,9 +130,10 @@ impl<M: StateMachine> Member<M> {
         is_alone || self.disk.report.quorum_is_full || self.disk.full_since_us.is_some_and(lasts)
     }
 
-    /// Whether this member leaves the due election to voters that have space. Counts the skip.
+    /// Whether this member leaves the due election to voters that have space and reach a quorum.
+    /// Counts the skip.
     pub(super) fn skips_election(&mut self) -> bool {
-        let skips = self.lacks_space()
+        let skips = (self.lacks_space() || self.is_half_connected())
             && !self.is_only_voter()
             && self.disk.elections_skipped < ELECTIONS_SKIPPED_MAX;
         self.disk.elections_skipped += u32::from(skips);

@@ -188,6 +188,6 @@ mod tests {
         }
         entry_cache.shrink(0, Index(2));
         assert!(!entry_cache.holds(Index(2)) && entry_cache.holds(Index(3)));
-        assert_eq!(entry_cache.bytes(), 128);
+        assert_eq!(entry_cache.bytes(), 2 * jangada_entry::HEADER_BYTES as u64);
     }
 }

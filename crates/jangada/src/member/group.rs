@@ -92,6 +92,8 @@ pub(super) fn is_replaced(earlier: NodeId, later: NodeId) -> bool {
 pub struct Hosting {
     /// The budgets that all hosted members of the host share.
     pub budgets: Arc<Budgets>,
+    /// The [results](super::Member::ping_results) of the host's root member.
+    pub ping_results: Arc<super::PingResults>,
     /// The log's last index when this member last ended a recovery; 0 if it never has.
     pub recovered_at: Index,
 }

@@ -51,7 +51,7 @@ pub(super) struct Upkeep {
 }
 
 impl Hosted {
-    pub(super) fn new(Hosting { budgets, recovered_at }: Hosting) -> Hosted {
+    pub(super) fn new(Hosting { budgets, recovered_at, .. }: Hosting) -> Hosted {
         Hosted {
             quiet_until_us: 0,
             shares: Shares::new(budgets),
@@ -97,13 +97,16 @@ impl<M: StateMachine> Member<M> {
             return received.map_or(Ok(true), Err);
         }
         self.now = now;
-        let before = (self.raft.commit_index(), self.connections.version());
-        match received {
-            Some((from, message)) => self.received(from, PeerMessage::Raft(message)),
-            None => {
-                self.tick_timers();
-                self.tick_connections();
-            }
+        let before = self.published();
+        let is_timer = received.is_none();
+        if let Some((from, message)) = received {
+            self.received(from, PeerMessage::Raft(message));
+        }
+        self.tick_time();
+        self.tick_availability();
+        if is_timer {
+            self.tick_timers();
+            self.tick_connections();
         }
         if self.has_only_sent(before) {
             self.tick_recovery();
@@ -307,10 +310,15 @@ impl<M: StateMachine> Member<M> {
             && !self.disk.is_full()
     }
 
-    /// Whether a quiet step has had no result but messages. `before` is the commit index and the
-    /// version of the connections at its beginning.
-    fn has_only_sent(&self, before: (Index, u64)) -> bool {
-        before == (self.raft.commit_index(), self.connections.version())
+    /// The parts of the status that a quiet step can change, and that only a full step publishes.
+    fn published(&self) -> (Index, u64, bool) {
+        (self.raft.commit_index(), self.connections.version(), self.availability.can_serve)
+    }
+
+    /// Whether a quiet step has had no result but messages. `before` is what was
+    /// [published](Member::published) at its beginning.
+    fn has_only_sent(&self, before: (Index, u64, bool)) -> bool {
+        before == self.published()
             && !self.log.writer.is_busy()
             && self.replication.credits.is_empty()
             && self.transfers.aborted.is_empty()

@@ -16,6 +16,7 @@
 mod admin;
 mod applier;
 mod applying;
+mod availability;
 mod batches;
 mod bounds;
 pub(crate) mod budgets;
@@ -34,6 +35,7 @@ mod membership;
 pub(crate) mod metadata;
 mod options;
 mod own_log;
+mod pings;
 mod priority;
 mod proposals;
 mod reads;
@@ -51,7 +53,7 @@ mod timers;
 mod transfer;
 mod version;
 
-use jangada_entry::{CONFIGURATION_VERSION, EntryType, ProposalId, encode_configuration};
+use jangada_entry::{CONFIGURATION_VERSION, Entry, EntryType, ProposalId, encode_configuration};
 use jangada_net::{AdminRequest, PeerMessage};
 use jangada_raft::{Input, LogId, NodeId, Output, Raft, RoleKind, SoftState, Term, Timer};
 
@@ -70,6 +72,7 @@ pub use lending::MachineWork;
 pub use log::{LogBatch, LogPurge, LogRead, LogReader, LogWritten};
 pub use log_repair::{RepairCommand, RepairResult};
 pub use options::Options;
+pub use pings::PingResults;
 pub use reads::ReadBatch;
 pub use recovery::RecoveryReport;
 pub(crate) use snapshots::BackupSource;
@@ -83,6 +86,7 @@ use crate::machine::StateMachine;
 use crate::member::metadata::MemberMetadata;
 use admin::AdminRequests;
 use applying::Applying;
+use availability::Availability;
 use connections::Connections;
 use disk::StallDetector;
 use hashes::Hashes;
@@ -92,6 +96,7 @@ use lending::ApplierSlot;
 use log_repair::LogRepair;
 use membership::{Configured, Members};
 use own_log::OwnLog;
+use pings::Pings;
 use priority::Claims;
 use proposals::{Proposals, Submission, entry_builder};
 use reads::Reads;
@@ -121,6 +126,7 @@ pub struct Member<M: StateMachine> {
     raft: Raft,
     timers: Timers,
     time: ClusterTime,
+    availability: Availability,
     /// The last known leader, and the term in which it led.
     leader_last: Option<(Term, NodeId)>,
     /// How many leader changes the member has seen since it started.
@@ -153,6 +159,7 @@ pub struct Member<M: StateMachine> {
     members: Members,
     identities: Identities,
     connections: Connections,
+    pings: Pings,
     levels: Levels,
 
     /// `None` unless [`Member::keep_raft_inputs`] was called.
@@ -181,6 +188,9 @@ impl<M: StateMachine> Member<M> {
         for event in events.drain(..) {
             self.event(event);
         }
+        self.tick_pings();
+        self.tick_time();
+        self.tick_availability();
         self.tick_disk();
         self.tick_timers();
         self.tick_connections();
@@ -220,6 +230,7 @@ impl<M: StateMachine> Member<M> {
         self.expire_admin_requests();
         self.expire_leader_calls();
         self.expire_membership();
+        self.tick_availability();
         match self.hosted {
             Some(_) => self.finish_hosted_step(),
             None => self.shrink_entry_cache(),
@@ -250,6 +261,8 @@ impl<M: StateMachine> Member<M> {
             self.disk.next_us(self.log.writer.is_writing(), &self.options),
             self.repair.as_ref().and_then(LogRepair::next_us),
             self.replication.next_us(),
+            self.pings.due_us,
+            self.time.next_us(self.now),
             self.proposals.next_us(),
             self.can_submit_held().then_some(now_us),
             self.reads.next_us(),
@@ -279,6 +292,13 @@ impl<M: StateMachine> Member<M> {
     #[must_use]
     pub fn raft(&self) -> &Raft {
         &self.raft
+    }
+
+    /// The last entry of the log if it is in memory, for inspection.
+    #[must_use]
+    pub fn last_entry(&self) -> Option<Entry> {
+        let (cache, last) = (&self.log.entry_cache, self.raft.last_index());
+        cache.holds(last).then(|| cache.read(last, last, u64::MAX).pop())?
     }
 
     /// Keeps each input of the consensus module with the state before it, for a debugger. Call
@@ -473,7 +493,10 @@ impl<M: StateMachine> Member<M> {
                 self.configured(Configured::As(log_id));
             }
             Output::ChangeRejected(refused) => self.configured(Configured::Refused(refused)),
-            Output::MembersChanged => self.members_changed(),
+            Output::MembersChanged => {
+                self.time.voters_changed();
+                self.members_changed();
+            }
             Output::TransferAborted(aborted) => {
                 self.transfers.aborted.push(aborted);
                 self.claimed_transfer_aborted();
@@ -510,6 +533,7 @@ impl<M: StateMachine> Member<M> {
     /// one.
     fn changed(&mut self, soft_state: SoftState) {
         self.replication.forget_all();
+        self.availability.leadership_changed();
         if let Some(hosted) = &mut self.hosted {
             hosted.splits.appended = None;
         }
@@ -536,11 +560,5 @@ impl<M: StateMachine> Member<M> {
             self.leader_changes += 1;
         }
         self.effects.push(Effect::SoftStateChanged(soft_state));
-    }
-
-    /// The time to stamp on a new entry, in milliseconds. It never falls below that of earlier
-    /// entries.
-    fn cluster_time(&mut self) -> u64 {
-        self.time.next(self.now)
     }
 }

@@ -303,6 +303,7 @@ impl<M: StateMachine> Member<M> {
             && self.raft.recovering().is_none()
             && !self.is_repairing()
             && !self.is_blocked()
+            && !self.has_lost_contact()
             && !self.lacks_space()
             && !self.lacks_memory()
             && !self.applier.is_write_stalled()

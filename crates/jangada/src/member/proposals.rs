@@ -227,6 +227,9 @@ impl<M: StateMachine> Member<M> {
         if cached > unsettled_bytes_max || self.applier.is_write_delayed() {
             return 0;
         }
+        if self.time.is_awaited() {
+            return 0;
+        }
         // While space is short, the state machine decides which commands may enter the log.
         if self.has_backlog() || self.applier.is_lent() && self.refuses_for_space() {
             return 0;
@@ -258,6 +261,8 @@ impl<M: StateMachine> Member<M> {
     }
 
     pub(super) fn tick_proposals(&mut self) {
+        let has_commands = self.proposals.holds_any() || !self.proposals.submissions.is_empty();
+        self.prepare_time(has_commands && self.leads());
         self.submit_held();
         self.raise_version();
         self.submit();
@@ -319,9 +324,10 @@ impl<M: StateMachine> Member<M> {
         });
     }
 
-    /// Turns the submitted commands into entries, with the assigned log IDs and the cluster time.
+    /// Turns the submitted commands into entries, with the assigned log IDs and the times.
     pub(super) fn stamp(&mut self, range: &LogIdRange) {
         let time_ms = self.cluster_time();
+        let lease_time_ms = self.availability.lease_time_us / 1000;
         let mut submissions = std::mem::take(&mut self.proposals.submissions);
         let mut index = range.prev.index;
         for Submission { builder, .. } in submissions.drain(..) {
@@ -334,6 +340,7 @@ impl<M: StateMachine> Member<M> {
                 }
             }
             let term = range.term_at(index).expect("a log ID for every command");
+            let builder = builder.with_lease_time(lease_time_ms);
             self.log.incoming.push(builder.stamp(LogId { index, term }, time_ms));
         }
         assert!(index == range.last, "a command for every log ID");

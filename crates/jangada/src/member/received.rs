@@ -105,7 +105,17 @@ impl<M: StateMachine> Member<M> {
         if !counts {
             return;
         }
-        self.connections.heard(from, self.now.monotonic_us);
+        // A peer sends pings even if it does not hear this member, or follows another leader.
+        let is_ping = matches!(
+            message,
+            PeerMessage::Ping { .. } | PeerMessage::Pong(_) | PeerMessage::Padding
+        );
+        if !is_ping {
+            self.connections.heard(from, self.now.monotonic_us);
+        }
+        if !self.is_hosted() {
+            self.pings.results.count_traffic(from, &message);
+        }
         if let Some(kept) = self.identities.deferred.get_mut(&from) {
             if kept.len() < DEFERRED_MESSAGES_MAX {
                 kept.push(message);
@@ -140,6 +150,13 @@ impl<M: StateMachine> Member<M> {
             }
         }
         match message {
+            // Only root members exchange pings.
+            _ if is_ping && self.is_hosted() => {}
+            PeerMessage::Ping { sent_us, wants_ping } => {
+                self.ping_received(from, sent_us, wants_ping);
+            }
+            PeerMessage::Pong(pong) => self.pong_received(from, pong),
+            PeerMessage::Padding => self.padding_received(from),
             PeerMessage::HashRequest { index } => self.hash_requested(from, index),
             PeerMessage::HashResponse { index, hash } => self.hash_answered(from, index, hash),
             PeerMessage::HashDiffers { index, hash } => self.hash_differs(from, index, hash),

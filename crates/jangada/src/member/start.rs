@@ -9,6 +9,7 @@ use jangada_raft::{
 use super::admin::AdminRequests;
 use super::applier::Applier;
 use super::applying::Applying;
+use super::availability::Availability;
 use super::connections::Connections;
 use super::disk::StallDetector;
 use super::group::Hosting;
@@ -20,6 +21,7 @@ use super::log_repair::LogRepair;
 use super::membership::{Members, is_removed};
 use super::options::UNLIMITED;
 use super::own_log::OwnLog;
+use super::pings::Pings;
 use super::priority::Claims;
 use super::proposals::Proposals;
 use super::reads::Reads;
@@ -185,7 +187,9 @@ impl<M: StateMachine> Member<M> {
         is_loaded: bool,
     ) -> Result<Member<M>, StartError> {
         start.options.stall_abort_us = UNLIMITED;
+        let pings = Pings::of_hosted(Arc::clone(&hosting.ping_results));
         let mut member = Member::start(now, start, machine, is_loaded, Some(Hosted::new(hosting)))?;
+        member.pings = pings;
         member.timers.is_aligned = true;
         member.connections.skips_heard_us = true;
         // No handshake causes a first step, which starts the election timer.
@@ -249,7 +253,8 @@ impl<M: StateMachine> Member<M> {
             hosted,
             raft: Raft::new(raft_start),
             timers,
-            time: ClusterTime::new(start.time_ms.max(applied_state.time_ms)),
+            time: ClusterTime::new(start.time_ms.max(applied_state.time_ms), now),
+            availability: Availability::new(now.monotonic_us),
             leader_last: None,
             leader_changes: 0,
             applying: Applying::default(),
@@ -267,6 +272,7 @@ impl<M: StateMachine> Member<M> {
             members: Members::new(applied),
             identities: Identities::new(metadata.peer_incarnations),
             connections: Connections::default(),
+            pings: Pings::of_root(now),
             levels: Levels::new(start.level),
             disk: StallDetector::new(now.monotonic_us),
             hashes: Hashes::default(),

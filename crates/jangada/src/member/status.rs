@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use jangada_raft::{Configuration, Index, LogId, NodeId, SoftState, Term};
 
+use super::time::is_stray;
 use super::{Member, PeerSnapshots};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
@@ -68,6 +69,21 @@ pub struct Status {
     /// When the leader's last heartbeat or entries arrived. On a leader: when a quorum last
     /// responded. `None` before a leader is known.
     pub leader_contact_us: Option<u64>,
+    /// Whether requests to this member can be expected to succeed: it exchanges messages of all
+    /// kinds with a leader, or as the leader with a quorum, and applies entries in time. It stays
+    /// true through an ordinary election, and turns false about four election timeouts after the
+    /// last contact.
+    pub can_serve: bool,
+    /// On a leader: the time of this term in which it could take requests, in microseconds. It
+    /// leaves out pauses, and times without a quorum or without progress. Count leases by it. 0 on
+    /// other members.
+    pub lease_time_us: u64,
+    /// This member's estimate of the cluster time, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// By how many milliseconds this machine's wall clock is ahead of the time on which a majority
+    /// of the voters agrees. If the voters disagree, it is the largest difference to any of them.
+    /// 0 if too few of them answer, and in a hosted group.
+    pub clock_offset_ms: i64,
     /// The log's last entry.
     pub last: Index,
     /// The term of that entry.
@@ -102,6 +118,12 @@ pub struct Status {
 }
 
 impl Status {
+    /// Whether this machine's wall clock is more than a second off, so that it does not count.
+    #[must_use]
+    pub fn is_clock_stray(&self) -> bool {
+        is_stray(self.clock_offset_ms)
+    }
+
     /// Whether the member has applied all entries of earlier terms, and its leader is a known
     /// member.
     #[must_use]
@@ -141,6 +163,10 @@ impl<M: StateMachine> Member<M> {
             connected: self.connections.connected(),
             heard_us: Arc::clone(&self.connections.heard_us),
             leader_contact_us: self.connections.leader_contact_us,
+            can_serve: self.availability.can_serve,
+            lease_time_us: self.availability.lease_time_us,
+            time_ms: self.time.estimate_ms(self.now),
+            clock_offset_ms: self.time.offset_ms,
             last: self.raft.last_index(),
             last_term: self.raft.last_log_id().term,
             last_purged: self.log.last_purged,

@@ -1,89 +1,353 @@
 //! The cluster time, which a leader stamps on entries.
 //!
-//! It never falls, since sessions expire by it. It advances towards the wall clock at 7/8 to 9/8 of
-//! the monotonic clock's pace. A wrong wall clock thus neither ends sessions at once nor stops the
-//! time.
+//! State machines expire data by this time, and it never falls. So one wrong clock must not move
+//! it, and yet it must include the time in which a group was quiet or down. Every member therefore
+//! reads the voters' wall clocks (`pings.rs`), and follows the time on which a majority agrees:
+//!
+//! | the voters' clocks | the next entry's time |
+//! |---|---|
+//! | 12:00:00.0, 12:00:00.3, and one that is 30 days ahead | 12:00:00.0 |
+//! | 12:00, 13:00 and 14:00 | advances at the pace of the monotonic clock |
+//! | a majority is behind the last entry | advances at 7/8 of that pace, until they have met |
+//!
+//! Followers do that too, so that a new leader is right although the dead one was part of the
+//! majority. A leader that has just started, or whose machine was suspended, knows no clock but its
+//! own. It holds its commands until the voters have answered, which takes one round trip.
+//!
+//! Invariants:
+//! 1. The time of an entry is at least that of the entry before it.
+//! 2. No election and no read waits for a clock.
 
-use super::Now;
+use jangada_raft::{Configuration, NodeId};
 
-/// A member's estimate of the cluster time.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ClusterTime {
-    /// The highest time stamped on an entry, in milliseconds since the Unix epoch.
-    latest_ms: u64,
-    /// The cluster time (milliseconds) and monotonic time (microseconds) from which later times are
-    /// calculated. `None` before this process sees an entry; its first one may have any time.
-    anchor: Option<(u64, u64)>,
+use super::{Member, Now};
+use crate::machine::StateMachine;
+
+/// Clocks agree if they differ by at most this much. etcd warns of the same difference.
+const TOLERANCE_MS: u64 = 1_000;
+
+/// While the cluster time is ahead of the majority, it loses one part in this many.
+const SLOWDOWN_PARTS: u64 = 8;
+
+/// After how many election timeouts an idle member compares the clocks again. That is half of the
+/// time for which a reading lasts.
+const IDLE_COMPARISON_TIMEOUTS: u64 = 2;
+
+/// How often a leader that holds commands looks for new readings. Those of a hosted leader arrive
+/// at another member, so no event tells it.
+const POLL_US: u64 = 5_000;
+
+/// Whether the wall clock has gained more than the tolerance on the monotonic clock. Either it was
+/// set, or the machine was suspended, and then all that follows the monotonic clock is behind.
+pub(super) fn has_leapt(before: Now, now: Now) -> bool {
+    let elapsed_ms = now.monotonic_us.saturating_sub(before.monotonic_us) / 1000;
+    now.wall_ms.saturating_sub(before.wall_ms) > elapsed_ms + TOLERANCE_MS
 }
 
-/// How long an anchor is used: long compared with what rounding to milliseconds loses.
-const ANCHOR_LIFETIME_US: u64 = 1_000_000;
+/// A comparison of the voters' wall clocks. Times are milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Clocks {
+    /// The latest time on which a quorum agrees. It is the lowest clock of that quorum, so it is
+    /// not ahead if only a minority is wrong.
+    agreed_ms: Option<u64>,
+    /// The latest time that the clocks of a quorum have reached; 0 if too few are known.
+    reached_ms: u64,
+    /// Whether no further voter can be expected to answer.
+    is_complete: bool,
+    /// See [`Status::clock_offset_ms`](super::Status::clock_offset_ms).
+    offset_ms: i64,
+}
+
+impl Clocks {
+    /// `clock_of` returns a voter's clock if that is known, and `is_pinged` whether it is asked.
+    pub(super) fn compare(
+        configuration: &Configuration,
+        own_ms: u64,
+        clock_of: &dyn Fn(NodeId) -> Option<u64>,
+        is_pinged: &dyn Fn(NodeId) -> bool,
+    ) -> Clocks {
+        let voters = || configuration.voters.iter().chain(&configuration.outgoing).copied();
+        let known = || voters().filter_map(clock_of);
+        let offset_from = |time_ms| own_ms.wrapping_sub(time_ms).cast_signed();
+        let has_quorum = |lowest_ms: &u64| {
+            let close = *lowest_ms..=lowest_ms.saturating_add(TOLERANCE_MS);
+            configuration.is_quorum(|voter| clock_of(voter).is_some_and(|ms| close.contains(&ms)))
+        };
+
+        let reached_ms = configuration.quorum_value(|voter| clock_of(voter).unwrap_or(0));
+        let agreed_ms = Some(reached_ms).filter(has_quorum);
+        let agreed_ms = agreed_ms.or_else(|| known().filter(has_quorum).max());
+        if let Some(time_ms) = agreed_ms {
+            return Clocks {
+                agreed_ms,
+                reached_ms,
+                is_complete: true,
+                offset_ms: offset_from(time_ms),
+            };
+        }
+
+        // Nobody can tell which clock is wrong, so each member reports its largest difference.
+        let farthest_ms = known().filter(|_| reached_ms > 0).max_by_key(|ms| ms.abs_diff(own_ms));
+        let is_complete = voters().all(|voter| clock_of(voter).is_some() || !is_pinged(voter));
+        Clocks { agreed_ms, reached_ms, is_complete, offset_ms: farthest_ms.map_or(0, offset_from) }
+    }
+}
+
+/// Whether a leader knows enough about the clocks to stamp a command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Certainty {
+    Certain,
+    /// The voters have not answered since this member started, or since its clock leapt.
+    Unsure,
+    /// As `Unsure`, and commands are held until this monotonic time at the latest.
+    Waiting {
+        until_us: u64,
+    },
+}
+
+/// A member's estimate of the cluster time. The times in microseconds count from the Unix epoch,
+/// and hold for the moment `compared_at`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClusterTime {
+    /// The highest time of any entry, in milliseconds.
+    latest_ms: u64,
+    /// That time, advanced at the pace of the monotonic clock. 0 until an entry has a time.
+    paced_us: u64,
+    /// The last time on which a majority has agreed, advanced likewise. Unlike `paced_us`, it may
+    /// fall, because no entry depends on it yet.
+    vouched_us: Option<u64>,
+    /// The last comparison, and when it was made.
+    clocks: Clocks,
+    compared_at: Now,
+    certainty: Certainty,
+    /// See [`Status::clock_offset_ms`](super::Status::clock_offset_ms).
+    pub(super) offset_ms: i64,
+}
 
 impl ClusterTime {
-    pub(super) fn new(latest_ms: u64) -> ClusterTime {
-        ClusterTime { latest_ms, anchor: None }
-    }
-
-    /// Records an entry's time. Sets a new anchor if the old one has expired or lags that time.
-    pub(super) fn observe(&mut self, time_ms: u64, now: Now) {
-        self.latest_ms = self.latest_ms.max(time_ms);
-        let is_over = |(then_ms, at_us): (u64, u64)| {
-            at_us + ANCHOR_LIFETIME_US <= now.monotonic_us
-                || then_ms + 9 * eighth_ms(at_us, now) < self.latest_ms
-        };
-        if self.anchor.is_none_or(is_over) {
-            self.anchor = Some((self.latest_ms, now.monotonic_us));
+    pub(super) fn new(latest_ms: u64, now: Now) -> ClusterTime {
+        ClusterTime {
+            latest_ms,
+            paced_us: latest_ms.saturating_mul(1000),
+            vouched_us: None,
+            clocks: Clocks::default(),
+            compared_at: now,
+            certainty: Certainty::Unsure,
+            offset_ms: 0,
         }
     }
 
-    /// The time for a new entry: the wall clock, limited by the allowed pace.
-    pub(super) fn next(&mut self, now: Now) -> u64 {
-        let time_ms = match self.anchor {
-            None => now.wall_ms,
-            Some((then_ms, at_us)) => {
-                let eighth_ms = eighth_ms(at_us, now);
-                now.wall_ms.clamp(then_ms + 7 * eighth_ms, then_ms + 9 * eighth_ms)
-            }
+    /// Records an entry's time. The entry may be old, so the time is only known to be later.
+    pub(super) fn observe(&mut self, time_ms: u64, now: Now) {
+        if self.latest_ms < time_ms {
+            self.latest_ms = time_ms;
+            let at_comparison_us = time_ms.saturating_mul(1000).saturating_sub(self.pace_us(now));
+            self.paced_us = self.paced_us.max(at_comparison_us);
+        }
+    }
+
+    /// Forgets the agreed time, because the voters have changed. A member that replays its log has
+    /// compared the clocks of former voters.
+    pub(super) fn voters_changed(&mut self) {
+        self.vouched_us = None;
+    }
+
+    /// The cluster time in milliseconds; 0 while it is unknown.
+    pub(super) fn estimate_ms(&self, now: Now) -> u64 {
+        let estimate_us = self.paced_at(now).max(self.vouched_at(now).unwrap_or(0));
+        self.latest_ms.max(estimate_us / 1000)
+    }
+
+    /// When a leader that holds commands must look at the clocks again.
+    pub(super) fn next_us(&self, now: Now) -> Option<u64> {
+        self.is_awaited().then_some(now.monotonic_us + POLL_US)
+    }
+
+    /// Whether commands must wait for the voters' clocks.
+    pub(super) fn is_awaited(&self) -> bool {
+        matches!(self.certainty, Certainty::Waiting { .. })
+    }
+
+    fn age_us(&self, now: Now) -> u64 {
+        now.monotonic_us - self.compared_at.monotonic_us
+    }
+
+    /// By how much `paced_us` has advanced since the comparison. While a majority agrees, the pace
+    /// matters only if the cluster time is ahead of it.
+    fn pace_us(&self, now: Now) -> u64 {
+        let age_us = self.age_us(now);
+        if self.clocks.agreed_ms.is_some() { age_us - age_us / SLOWDOWN_PARTS } else { age_us }
+    }
+
+    fn paced_at(&self, now: Now) -> u64 {
+        if self.latest_ms == 0 { 0 } else { self.paced_us.saturating_add(self.pace_us(now)) }
+    }
+
+    fn vouched_at(&self, now: Now) -> Option<u64> {
+        self.vouched_us.map(|vouched_us| vouched_us.saturating_add(self.age_us(now)))
+    }
+
+    fn follow(&mut self, clocks: Clocks, now: Now) {
+        if clocks.is_complete {
+            self.certainty = Certainty::Certain;
+        } else if self.certainty == Certainty::Certain && has_leapt(self.compared_at, now) {
+            self.certainty = Certainty::Unsure;
+        }
+        let agreed_us = clocks.agreed_ms.map(|agreed_ms| agreed_ms.saturating_mul(1000));
+        self.paced_us = self.paced_at(now);
+        self.vouched_us = agreed_us.or(self.vouched_at(now));
+        self.clocks = clocks;
+        self.compared_at = now;
+    }
+
+    /// The time for a new entry, in milliseconds.
+    fn stamp(&mut self, now: Now) -> u64 {
+        let time_ms = match self.estimate_ms(now) {
+            // A new group must begin somewhere, even if no majority ever agrees.
+            0 => self.clocks.reached_ms,
+            time_ms => time_ms,
         };
         self.observe(time_ms, now);
-        self.latest_ms
+        time_ms
     }
 }
 
-/// An eighth of the time since `since_us`, in milliseconds.
-fn eighth_ms(since_us: u64, now: Now) -> u64 {
-    (now.monotonic_us - since_us) / 8_000
+impl<M: StateMachine> Member<M> {
+    /// Compares the clocks, unless the last comparison is younger than `age_max_us`.
+    fn follow_clocks(&mut self, age_max_us: u64) {
+        if self.time.age_us(self.now) >= age_max_us || has_leapt(self.time.compared_at, self.now) {
+            let clocks = self.compare_clocks();
+            self.time.follow(clocks, self.now);
+        }
+    }
+
+    /// Keeps the estimate up to date, for the day that this member must stamp an entry.
+    pub(super) fn tick_time(&mut self) {
+        self.follow_clocks(IDLE_COMPARISON_TIMEOUTS * self.options.election_timeout_us);
+    }
+
+    /// Compares the clocks as often as a leader that stamps entries must.
+    fn refresh_time(&mut self) {
+        let is_settled =
+            self.time.certainty == Certainty::Certain && self.time.vouched_us.is_some();
+        self.follow_clocks(if is_settled { self.options.heartbeat_interval_us } else { 0 });
+    }
+
+    /// Decides whether this leader's commands wait for the voters' clocks. They wait for one
+    /// election timeout at most, because writes must go on if no majority agrees.
+    pub(super) fn prepare_time(&mut self, has_commands: bool) {
+        if !has_commands {
+            if self.time.is_awaited() {
+                self.time.certainty = Certainty::Unsure;
+            }
+            return;
+        }
+        self.refresh_time();
+        let now_us = self.now.monotonic_us;
+        self.time.certainty = match self.time.certainty {
+            Certainty::Unsure => {
+                Certainty::Waiting { until_us: now_us + self.options.election_timeout_us }
+            }
+            Certainty::Waiting { until_us } if until_us <= now_us => Certainty::Certain,
+            unchanged => unchanged,
+        };
+    }
+
+    /// The time to stamp on a new entry, in milliseconds.
+    pub(super) fn cluster_time(&mut self) -> u64 {
+        self.refresh_time();
+        self.time.stamp(self.now)
+    }
+
+    /// On a root member: measures its host's clock against the others, and logs when that strays.
+    pub(super) fn review_own_clock(&mut self) {
+        self.follow_clocks(0);
+        let offset_ms = self.time.clocks.offset_ms;
+        let before_ms = std::mem::replace(&mut self.time.offset_ms, offset_ms);
+        let has_majority = self.time.clocks.agreed_ms.is_some();
+        match (is_stray(before_ms), is_stray(offset_ms)) {
+            (false, true) if has_majority => tracing::warn!(
+                offset_ms,
+                "this machine's clock differs from that of a majority, and is ignored; check its \
+                 time service"
+            ),
+            (false, true) => tracing::warn!(
+                offset_ms,
+                "no majority of the voters agrees on the time, so the cluster time may fall \
+                 behind; check their time services"
+            ),
+            (true, false) if has_majority => {
+                tracing::info!("this machine's clock agrees with a majority again");
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Whether a clock with this [offset](super::Status::clock_offset_ms) is too far off to count.
+pub(super) fn is_stray(offset_ms: i64) -> bool {
+    offset_ms.unsigned_abs() > TOLERANCE_MS
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const NOON_MS: u64 = 1_767_268_800_000;
     const HOUR_MS: u64 = 3_600_000;
 
-    fn pass(time: &mut ClusterTime, now: &mut Now, off_ms: i64) -> u64 {
-        let before = time.latest_ms;
-        for _ in 0..10_000 {
-            now.monotonic_us += 100;
-            now.wall_ms =
-                (1_000 * HOUR_MS + now.monotonic_us / 1_000).saturating_add_signed(off_ms);
-            let stamped = time.next(*now);
-            assert!(before <= stamped && stamped == time.latest_ms, "it never falls");
-        }
-        time.latest_ms - before
+    /// Compares the clocks of some voters, as the first one sees them.
+    fn compare(clocks: &[Option<u64>]) -> Clocks {
+        let configuration = Configuration::of_voters((0..clocks.len() as u64).map(NodeId));
+        let clock_of = |voter: NodeId| clocks[voter.0 as usize];
+        Clocks::compare(&configuration, clocks[0].unwrap(), &clock_of, &|_| true)
+    }
+
+    fn second(seconds: u64) -> Now {
+        Now { monotonic_us: seconds * 1_000_000, wall_ms: 0 }
     }
 
     #[test]
-    fn cluster_time_advances_at_the_monotonic_rate() {
-        let (mut time, mut now) = (ClusterTime::new(0), Now::default());
-        pass(&mut time, &mut now, 0);
-        assert!(time.latest_ms > 999 * HOUR_MS, "the first entry's time may be any");
-        assert!((995..=1_005).contains(&pass(&mut time, &mut now, 0)));
-        for off_ms in [HOUR_MS as i64, i64::MAX] {
-            assert!((1_100..=1_260).contains(&pass(&mut time, &mut now, off_ms)), "ahead");
-        }
-        assert!((600..=880).contains(&pass(&mut time, &mut now, -(HOUR_MS as i64))), "behind");
-        time.observe(2_000 * HOUR_MS, now);
-        assert!((860..=1_005).contains(&(pass(&mut time, &mut now, 0))), "it does not stand still");
+    fn one_wrong_clock_among_three_is_outvoted_and_reports_its_offset() {
+        let ahead = compare(&[Some(NOON_MS + HOUR_MS), Some(NOON_MS), Some(NOON_MS + 300)]);
+        assert_eq!((ahead.agreed_ms, ahead.offset_ms), (Some(NOON_MS), HOUR_MS as i64));
+        let behind = compare(&[Some(NOON_MS - HOUR_MS), Some(NOON_MS), Some(NOON_MS + 300)]);
+        assert_eq!((behind.agreed_ms, behind.offset_ms), (Some(NOON_MS), -(HOUR_MS as i64)));
+        let right = compare(&[Some(NOON_MS), Some(NOON_MS + HOUR_MS), Some(NOON_MS + 300)]);
+        assert!(!is_stray(right.offset_ms));
+    }
+
+    #[test]
+    fn time_advances_at_the_monotonic_pace_if_no_majority_agrees() {
+        let hours = |count| Some(NOON_MS + count * HOUR_MS);
+        let clocks = compare(&[hours(1), hours(2), hours(3)]);
+        assert!(clocks.is_complete && is_stray(clocks.offset_ms));
+        let mut time = ClusterTime::new(NOON_MS, second(0));
+        time.follow(clocks, second(10));
+        assert_eq!(time.stamp(second(20)), NOON_MS + 20_000);
+    }
+
+    #[test]
+    fn a_follower_keeps_the_agreed_time_when_the_majority_is_gone() {
+        let mut time = ClusterTime::new(NOON_MS - HOUR_MS, second(0));
+        time.follow(compare(&[Some(NOON_MS), Some(NOON_MS), Some(0)]), second(0));
+        time.follow(compare(&[Some(NOON_MS + 9_000), None, Some(0)]), second(9));
+        assert_eq!(time.stamp(second(10)), NOON_MS + 10_000);
+    }
+
+    #[test]
+    fn time_that_is_ahead_slows_down_but_never_stands_still() {
+        let mut time = ClusterTime::new(NOON_MS + HOUR_MS, second(0));
+        time.follow(compare(&[Some(NOON_MS)]), second(0));
+        assert_eq!(time.stamp(second(8)), NOON_MS + HOUR_MS + 7_000);
+    }
+
+    #[test]
+    fn a_new_group_without_agreement_begins_at_the_lower_clock() {
+        let mut time = ClusterTime::new(0, second(0));
+        time.follow(compare(&[Some(NOON_MS + HOUR_MS), None, None]), second(1));
+        assert_eq!(time.stamp(second(1)), 0, "one clock is not enough");
+        time.follow(compare(&[Some(NOON_MS + HOUR_MS), Some(NOON_MS), None]), second(2));
+        assert_eq!(time.stamp(second(2)), NOON_MS);
     }
 }

@@ -10,7 +10,7 @@ use crate::machine::StateMachine;
 pub struct Now {
     /// Monotonic microseconds since an arbitrary origin.
     pub monotonic_us: u64,
-    /// Unix milliseconds. Used only by the leader, to stamp entries.
+    /// Unix milliseconds. Used only for the cluster time.
     pub wall_ms: u64,
 }
 

@@ -117,6 +117,10 @@ pub struct Metrics {
     pub term: Term,
     /// The leader, if known.
     pub leader: Option<NodeId>,
+    /// Whether the member [can serve](crate::Status::can_serve).
+    pub can_serve: bool,
+    /// By how many milliseconds this machine's wall clock is ahead of the majority's.
+    pub clock_offset_ms: i64,
     /// Leader changes seen.
     pub leader_changes: u64,
     /// The number of voters.
@@ -182,6 +186,8 @@ impl Metrics {
             role: status.soft_state.role,
             term: status.soft_state.term,
             leader: status.soft_state.leader,
+            can_serve: status.can_serve,
+            clock_offset_ms: status.clock_offset_ms,
             leader_changes: status.leader_changes,
             voters: status.configuration.voters.len(),
             last_index: status.last,
@@ -237,6 +243,7 @@ impl Display for Prometheus<'_> {
         let values = [
             ("term", "The current term.", all.term.0),
             ("has_leader", "Whether a leader is known.", all.leader.is_some().into()),
+            ("can_serve", "Whether requests can be expected to succeed.", all.can_serve.into()),
             ("is_leader", "Whether this member leads.", (all.role == RoleKind::Leader).into()),
             ("leader_changes_total", "Leader changes seen.", all.leader_changes),
             ("voters", "Voters in the configuration.", all.voters as u64),
@@ -271,6 +278,10 @@ impl Display for Prometheus<'_> {
             describe(f, name, kind_of(name), help)?;
             writeln!(f, "jangada_raft_{name} {value}")?;
         }
+        let name = "clock_offset_seconds";
+        describe(f, name, "gauge", "How far the wall clock is ahead of the majority's.")?;
+        writeln!(f, "jangada_raft_{name} {}", all.clock_offset_ms as f64 / 1e3)?;
+
         let name = "log_write_in_progress_seconds";
         describe(f, name, "gauge", "The age of the log's unfinished write.")?;
         writeln!(f, "jangada_raft_{name} {}", all.log_write_in_progress.as_secs_f64())?;

@@ -183,8 +183,17 @@ pub struct Context {
     pub index: Index,
     /// The term of the leader that appended the entry.
     pub term: Term,
-    /// The cluster time, in whole milliseconds: the leader's clock when it appended the entry,
-    /// except that it never goes back.
+    /// The cluster time, in whole milliseconds: the time at which the leader appended the entry, by
+    /// the clocks of a majority of the voters.
+    ///
+    /// It never falls, may jump forward, and includes the time in which the group was quiet or
+    /// down. While a majority has right clocks and answers the leader, it is within two seconds of
+    /// the true time, whatever the other clocks show. If no majority agrees, it advances at the
+    /// pace of the leader's monotonic clock, and so misses an outage of all members.
+    ///
+    /// A majority that agrees on a time in the future moves it there for good, and a single member
+    /// is such a majority. From there it advances at 7/8 of the pace until the clocks have caught
+    /// up.
     pub time: SystemTime,
     /// What [`StateMachine::command_version`] returned in the build that proposed the command.
     pub version: u16,

@@ -24,6 +24,15 @@ pub struct Status {
     /// The time since this member last heard from a leader. On a leader: since a quorum last
     /// responded. `None` before any leader is known.
     pub leader_contact_age: Option<Duration>,
+    /// Whether requests to this member can be expected to succeed, so use it for a readiness
+    /// probe. The member exchanges messages of all kinds with a leader, or as the leader with a
+    /// quorum, and applies entries in time. This stays true through an ordinary election, and turns
+    /// false about four election timeouts after the last contact.
+    pub can_serve: bool,
+    /// By how many milliseconds this machine's wall clock is ahead of the majority's, if it is more
+    /// than a second off. Such a clock does not count for [`Context::time`](crate::Context::time).
+    /// Always `None` in a hosted group, because the root group reports its host's clock.
+    pub stray_clock_ms: Option<i64>,
     /// The index of the last entry in the member's log, which may not be committed.
     pub last: Index,
     /// The term of the last entry. Of two logs, the one with the higher `last_term` is more up to
@@ -61,6 +70,8 @@ impl Status {
             leader: status.soft_state.leader.map(|id| naming.show(id)),
             is_leader: status.soft_state.role == RoleKind::Leader,
             leader_contact_age: ReadContext::of(status).leader_contact_age,
+            can_serve: status.can_serve,
+            stray_clock_ms: status.is_clock_stray().then_some(status.clock_offset_ms),
             last: status.last,
             last_term: status.last_term,
             commit: status.commit,

@@ -69,7 +69,7 @@ fn members_without_a_leader_share_the_budget_of_held_commands() {
     let mut world = World::<Whole>::new();
     world.options.held_bytes_max = 10_000;
     // Each entry has 100 bytes.
-    let command = "c".repeat(36);
+    let command = "c".repeat(100 - jangada::entry::HEADER_BYTES);
     let held_bytes = |world: &mut World<Whole>, group| {
         world.create((group, 1), Disks::default());
         (0..100).for_each(|_| world.propose((group, 1), &command));

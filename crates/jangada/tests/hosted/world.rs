@@ -159,7 +159,7 @@ impl<M: Remembers> World<M> {
         };
         let budgets = self.budgets.entry(host);
         let budgets = budgets.or_insert_with(|| Arc::new(Budgets::new(&self.options))).clone();
-        let hosting = Hosting { budgets, recovered_at: Index(0) };
+        let hosting = Hosting { budgets, recovered_at: Index(0), ping_results: Arc::default() };
         let member = Member::hosted(self.now(), start, machine, hosting).expect("sound disks");
         let peers = self.hosts_of(group);
         self.running.insert(key, Driver::new(member));

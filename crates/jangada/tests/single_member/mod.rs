@@ -12,7 +12,7 @@ use jangada::driver::{
     Peers, RecoveryReport, RepairCommand, SnapshotWork, StateJob,
 };
 use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
-use jangada::net::PeerMessage;
+use jangada::net::{PeerMessage, Pong};
 use jangada::raft::{
     AppendOutcome, AppendRequest, AppendResponse, Configuration, HardState, Heartbeat, Index,
     LogId, LogIdRange, Message, NodeId, PreVoteResponse, ReadRound, RoleKind, Term, VoteResponse,
@@ -26,6 +26,9 @@ use jangada::{ChangeError, ProposeError, ReadError, StopReason, TransferError};
 pub(crate) const SELF: NodeId = NodeId(1);
 pub(crate) const TWO: NodeId = NodeId(2);
 pub(crate) const THREE: NodeId = NodeId(3);
+
+/// What the wall clocks of both peers show at the start, which they tell in their pongs.
+pub(crate) const PEER_EPOCH_MS: u64 = 1_767_268_800_000;
 
 /// The boot ID of the process under test.
 pub(crate) const PROCESS: u64 = 77;
@@ -109,6 +112,8 @@ pub(crate) struct Harness {
     pub(crate) unread: Vec<LogRead>,
     pub(crate) now_us: u64,
     pub(crate) wall_ms: u64,
+    /// Whether the peers answer pings and padding, which are not listed in `sent`.
+    pub(crate) answers_pings: bool,
     pub(crate) sent: Vec<(NodeId, PeerMessage)>,
     pub(crate) observed: Vec<Observed>,
     pub(crate) purges: Vec<LogPurge>,
@@ -253,6 +258,7 @@ impl Harness {
             unread: Vec::new(),
             now_us: 0,
             wall_ms: 0,
+            answers_pings: true,
             sent: Vec::new(),
             observed: Vec::new(),
             purges: Vec::new(),
@@ -451,7 +457,17 @@ impl Io for Stepping<'_> {
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) {
-        self.0.sent.push((to, message));
+        let reply = match message {
+            PeerMessage::Padding => PeerMessage::Padding,
+            PeerMessage::Ping { sent_us, .. } => {
+                let (wall_ms, applied) = (PEER_EPOCH_MS + self.0.now_us / 1000, Index(0));
+                PeerMessage::Pong(Pong { sent_us, wall_ms, applied, padding_age_us: 0 })
+            }
+            _ => return self.0.sent.push((to, message)),
+        };
+        if self.0.answers_pings {
+            self.0.driver.push(Event::Received { from: to, message: reply });
+        }
     }
 
     fn peers(&mut self, peers: Peers) {

@@ -225,6 +225,21 @@ fn decode_body(
             return Ok(PeerMessage::LeadershipClaim { term, priority, applied });
         }
         kind::CLAIM_DECLINED => return Ok(PeerMessage::ClaimDeclined { term: fields.term()? }),
+        kind::PING => {
+            return Ok(PeerMessage::Ping { sent_us: fields.u64()?, wants_ping: fields.flag()? });
+        }
+        kind::PONG => {
+            return Ok(PeerMessage::Pong(crate::Pong {
+                sent_us: fields.u64()?,
+                wall_ms: fields.u64()?,
+                applied: fields.index()?,
+                padding_age_us: fields.u64()?,
+            }));
+        }
+        kind::PADDING => {
+            fields.zero(super::PADDING_BYTES)?;
+            return Ok(PeerMessage::Padding);
+        }
         kind::HOST_STATE..=kind::HOST_TROUBLED => {
             return Ok(PeerMessage::Host(host::decode(kind, fields)?));
         }

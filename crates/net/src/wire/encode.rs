@@ -7,8 +7,9 @@ use jangada_raft::{
 };
 
 use super::{
-    APPEND_BYTES, CRC_OFFSET, ENTRIES_MAX, EncodeError, HEADER_BYTES, PAYLOAD_BYTES_MAX,
-    PROPOSAL_BYTES, PROPOSALS_MAX, TERM_START_BYTES, host, kind, payloads, snapshot,
+    APPEND_BYTES, CRC_OFFSET, ENTRIES_MAX, EncodeError, HEADER_BYTES, PADDING_BYTES,
+    PAYLOAD_BYTES_MAX, PROPOSAL_BYTES, PROPOSALS_MAX, TERM_START_BYTES, host, kind, payloads,
+    snapshot,
 };
 use crate::{PeerMessage, Proposal, Route};
 
@@ -82,6 +83,9 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
         PeerMessage::HashResponse { .. } | PeerMessage::HashDiffers { .. } => 16,
         PeerMessage::ReadIndexResponse { .. } | PeerMessage::LeadershipClaim { .. } => 24,
         PeerMessage::ClaimDeclined { .. } => 8,
+        PeerMessage::Ping { .. } => 16,
+        PeerMessage::Pong(_) => 32,
+        PeerMessage::Padding => PADDING_BYTES,
         // Rare, so the cost of encoding it twice does not matter.
         PeerMessage::AdminRequest { .. } | PeerMessage::AdminResponse { .. } => {
             super::admin::encode(message)?.len()
@@ -146,6 +150,17 @@ pub fn encode_head(route: Route, message: &PeerMessage, size: Size, out: &mut By
             out.put_u32_le(0);
         }
         PeerMessage::ClaimDeclined { term } => out.put_u64_le(term.0),
+        PeerMessage::Ping { sent_us, wants_ping } => {
+            out.put_u64_le(*sent_us);
+            put_flag(*wants_ping, out);
+        }
+        PeerMessage::Pong(pong) => {
+            out.put_u64_le(pong.sent_us);
+            out.put_u64_le(pong.wall_ms);
+            out.put_u64_le(pong.applied.0);
+            out.put_u64_le(pong.padding_age_us);
+        }
+        PeerMessage::Padding => out.put_bytes(0, PADDING_BYTES),
         PeerMessage::HashRequest { index } => out.put_u64_le(index.0),
         PeerMessage::HashResponse { index, hash } | PeerMessage::HashDiffers { index, hash } => {
             out.put_u64_le(index.0);
@@ -189,6 +204,9 @@ fn kind_of(message: &PeerMessage) -> u8 {
         PeerMessage::HashDiffers { .. } => kind::HASH_DIFFERS,
         PeerMessage::LeadershipClaim { .. } => kind::LEADERSHIP_CLAIM,
         PeerMessage::ClaimDeclined { .. } => kind::CLAIM_DECLINED,
+        PeerMessage::Ping { .. } => kind::PING,
+        PeerMessage::Pong(_) => kind::PONG,
+        PeerMessage::Padding => kind::PADDING,
         PeerMessage::Snapshot(message) => snapshot::kind_of(message),
         PeerMessage::EntriesRequest { .. } => kind::ENTRIES_REQUEST,
         PeerMessage::EntriesResponse { .. } => kind::ENTRIES_RESPONSE,

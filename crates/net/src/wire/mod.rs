@@ -79,6 +79,9 @@ const TERM_START_BYTES: usize = 16;
 /// The bytes of one forwarded proposal in the fixed part.
 const PROPOSAL_BYTES: usize = 32;
 
+/// The zeros in a [`PeerMessage::Padding`]: more than fit into a packet on Ethernet.
+const PADDING_BYTES: usize = 2 << 10;
+
 /// The numbers of the message types in the header.
 mod kind {
     pub(super) const PRE_VOTE_REQUEST: u8 = 1;
@@ -120,6 +123,9 @@ mod kind {
     pub(super) const HOST_REMOVED: u8 = 38;
     pub(super) const HOST_DELETED: u8 = 39;
     pub(super) const HOST_TROUBLED: u8 = 40;
+    pub(super) const PING: u8 = 41;
+    pub(super) const PONG: u8 = 42;
+    pub(super) const PADDING: u8 = 43;
 }
 
 /// The payloads of a message, in the order in which they follow the fixed part.

@@ -9,8 +9,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::{Entry, EntryBuilder, EntryError, EntryType, ProposalId};
 use jangada_net::wire::{self, DecodeError, EncodeError};
 use jangada_net::{
-    ForwardRefusal, PeerMessage, Proposal, Route, SnapshotChunk, SnapshotMessage, SnapshotMeta,
-    SnapshotRefusal,
+    ForwardRefusal, PeerMessage, Pong, Proposal, Route, SnapshotChunk, SnapshotMessage,
+    SnapshotMeta, SnapshotRefusal,
 };
 use jangada_raft::{
     AppendOutcome, AppendRequest, AppendResponse, Heartbeat, HeartbeatResponse, Index, LogId,
@@ -186,6 +186,13 @@ fn any_message() -> impl Strategy<Value = PeerMessage> {
         1 => (any::<u64>(), prop::option::of(0..1_u64 << 62)).prop_map(|(number, index)| {
             PeerMessage::ReadIndexResponse { number, index: index.map(Index) }
         }),
+        1 => any::<(u64, bool)>()
+            .prop_map(|(sent_us, wants_ping)| PeerMessage::Ping { sent_us, wants_ping }),
+        1 => (any::<[u64; 3]>(), 0..1_u64 << 62).prop_map(|(times, applied)| {
+            let [sent_us, wall_ms, padding_age_us] = times;
+            PeerMessage::Pong(Pong { sent_us, wall_ms, applied: Index(applied), padding_age_us })
+        }),
+        1 => Just(PeerMessage::Padding),
         3 => hosts::host_message(),
         2 => admin::ask(),
         2 => admin::answer(),
@@ -495,7 +502,7 @@ fn the_bytes_are_the_documented_ones() {
     let entry = frame(5, &[0xEE; 3]);
     assert_eq!(
         hex(&whole(GROUP, &message)),
-        "9b000000\
+        "a3000000\
          05\
          00\
          0000\
@@ -503,7 +510,7 @@ fn the_bytes_are_the_documented_ones() {
          00000000\
          00000000\
          38000000\
-         029f4b65\
+         a84cf3c0\
          0300000000000000\
          0400000000000000\
          0400000000000000\

@@ -74,6 +74,14 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
             .sample(&[], u8::from(is_changing));
     }
 
+    pub(super) fn expose_clock(&self, exposition: &mut Exposition) {
+        let offset_ms = self.handle().with_status(|status| status.clock_offset_ms);
+        let help = "How far this machine's clock is ahead of the time on which a majority agrees.";
+        exposition
+            .family("jangada_clock_offset_seconds", Kind::Gauge, help)
+            .sample(&[], offset_ms as f64 / 1e3);
+    }
+
     pub(super) fn expose_snapshots(&self, exposition: &mut Exposition) {
         let status = self.node_status();
         transfers::write(&status.snapshots_by_peer, exposition);

@@ -57,6 +57,10 @@ struct Inner<A: Application, R> {
     shutdown: ShutdownSignal,
     /// See [`Status::is_starting`].
     starting_until: Duration,
+    /// Whether a status has shown that this member can serve.
+    has_served: AtomicBool,
+    /// The library's lease time at the last reading, and the [lease time](LocalMember::lease_time).
+    lease_time: Mutex<(Duration, Duration)>,
     counts: Counts,
     disks: Mutex<Disks>,
     /// See [`Disks::cut_off_flag`]. Requests read it without taking the lock.
@@ -136,6 +140,8 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
         LocalMember {
             inner: Arc::new(Inner {
                 starting_until: runtime.now() + STARTING_TIMEOUTS * member.election_timeout,
+                has_served: AtomicBool::new(false),
+                lease_time: Mutex::default(),
                 is_store_hung: AtomicBool::new(false),
                 member,
                 application,
@@ -192,6 +198,21 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
             self.handle().with_status(|status| (status.soft_state, status.applied_state.applied));
         let leads = soft_state.role == RoleKind::Leader && applied.term == soft_state.term;
         leads.then_some(soft_state.term.0)
+    }
+
+    /// The clock by which a leader ends leases and sessions. It advances with the library's
+    /// [lease time](jangada::raw::Status::lease_time_us), so only within one term of leadership is
+    /// a difference meaningful. Read it after the read barrier of a renewal.
+    ///
+    /// The task that takes renewals must read it several times a second. A longer gap counts as one
+    /// election timeout, because that task was held up and has taken no renewals meanwhile.
+    #[must_use]
+    pub fn lease_time(&self) -> Duration {
+        let mut state = self.inner.lease_time.lock().expect("nothing panics under the lock");
+        let (last, total) = &mut *state;
+        let now = Duration::from_micros(self.handle().with_status(|status| status.lease_time_us));
+        *total += now.saturating_sub(std::mem::replace(last, now)).min(self.election_timeout());
+        *total
     }
 
     /// Whether a restart would replace a corrupt store with a peer's state.
@@ -438,16 +459,25 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
     }
 
     fn status(&self) -> Status {
-        let Inner { member, counts, runtime, starting_until, .. } = &*self.inner;
+        let Inner { member, counts, runtime, starting_until, has_served, .. } = &*self.inner;
+        let is_cut_off = self.is_cut_off();
+        let is_starting = |can_serve: bool| {
+            if has_served.load(Ordering::Relaxed) {
+                return false;
+            }
+            has_served.fetch_or(can_serve, Ordering::Relaxed);
+            !can_serve && runtime.now() < *starting_until
+        };
         member.handle.with_status(|status| Status {
             cluster_id: member.cluster_id,
             member_id: member.member_id,
             term: status.soft_state.term.0,
             leader: status.soft_state.leader.map(|leader| leader.0),
+            can_serve: status.can_serve && !is_cut_off,
             commit_index: status.commit.0,
             applied_index: status.applied_state.applied.index.0,
             startup: self.startup(),
-            is_starting: status.leader_changes == 0 && runtime.now() < *starting_until,
+            is_starting: is_starting(status.can_serve),
             is_learner: membership::is_learner(
                 status.applied_state.membership.configuration(),
                 member.member_id,
@@ -569,6 +599,7 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
         self.application().expose(exposition);
         self.expose_full_disks(exposition);
         self.expose_membership(exposition);
+        self.expose_clock(exposition);
         self.expose_snapshots(exposition);
         self.expose_peers(exposition);
     }

@@ -125,12 +125,18 @@ impl Metrics {
 
 fn expose_status(exposition: &mut Exposition, status: &Status) {
     use Kind::{Counter, Gauge};
-    let numbers: [(&str, Kind, &str, u64); 6] = [
+    let numbers: [(&str, Kind, &str, u64); 7] = [
         (
             "etcd_server_has_leader",
             Gauge,
             "Whether or not a leader exists. 1 is existence, 0 is not.",
-            u64::from(status.leader.is_some()),
+            u64::from(status.has_leader()),
+        ),
+        (
+            "jangada_can_serve",
+            Gauge,
+            "1 while requests to this member can be expected to succeed.",
+            u64::from(status.can_serve),
         ),
         (
             "etcd_server_is_leader",

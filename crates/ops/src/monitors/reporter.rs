@@ -107,6 +107,8 @@ fn report(api: &LocalMember<impl Application>, metrics: &Metrics, load: Load) ->
         needs_snapshot: status.needs_snapshot,
         is_disk_full: api.is_disk_full(),
         is_memory_full: api.lacks_space() && !api.is_disk_full(),
+        cannot_serve: status.soft_state.leader.is_some() && api.status().is_unavailable(),
+        stray_clock_ms: status.is_clock_stray().then_some(status.clock_offset_ms),
         log_stalled_ms: status.log_stalled_us / 1000,
         log_bytes: api.node_metrics().log_bytes.load(Ordering::Relaxed),
         store_file_bytes: usage.file_bytes,

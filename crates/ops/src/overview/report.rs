@@ -23,6 +23,10 @@ pub struct Report {
     pub(crate) needs_snapshot: bool,
     pub(crate) is_disk_full: bool,
     pub(crate) is_memory_full: bool,
+    /// Whether it knows a leader, but cannot serve with it.
+    pub(crate) cannot_serve: bool,
+    /// By how much its clock is ahead of the majority's, if it is too far off to count.
+    pub(crate) stray_clock_ms: Option<i64>,
     /// How long the current write to the log has lasted.
     pub(crate) log_stalled_ms: u64,
     pub(crate) log_bytes: u64,

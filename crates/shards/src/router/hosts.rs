@@ -59,7 +59,8 @@ impl<S: Shard> Router<S> {
     pub(super) fn replicas(&self) -> Survey {
         let log = |group| self.groups.get(group).ok().map(|range| range.status());
         let replicas = self.groups.list().into_iter();
-        replicas.map(|status| (status.id, (log(status.id), status))).collect()
+        let replicas = replicas.map(|status| (status.id, (log(status.id), status))).collect();
+        Survey { root: self.root.status(), replicas }
     }
 
     pub(super) async fn add_host(&self, host: NodeId, address: String) -> Result<Served, Error> {

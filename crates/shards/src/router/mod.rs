@@ -39,9 +39,6 @@ const SAMPLES: usize = 64;
 /// How long a lookup waits for the directory's quorum, before it uses this host's copy.
 const DIRECTORY_PATIENCE: Duration = Duration::from_millis(500);
 
-/// After this long without a word, a leader counts as gone. It is several election timeouts.
-const LEADER_SILENCE: Duration = Duration::from_secs(5);
-
 /// Reads what this host has applied, whether or not the group has a quorum.
 pub(crate) const OWN_STATE: ReadLevel = ReadLevel::AtLeast(Index(0));
 
@@ -159,6 +156,14 @@ impl<S: Shard> Router<S> {
             Ok(range) => range,
             Err(error) => return Error::unavailable(error).into(),
         };
+        // The request would only time out here, so the client is sent to the leader at once.
+        let status = range.status();
+        let other_leader = status.leader.filter(|leader| *leader != own);
+        if let Some(leader) = other_leader.filter(|_| !status.can_serve) {
+            let result = Err(Error::unavailable("the host's replica cannot serve"));
+            return Response { result, leader: Some(self.contact(leader)) };
+        }
+
         let result = match request.call {
             Call::Propose(_, session, command) => {
                 self.propose(group, &range, session, command).await
@@ -370,11 +375,10 @@ impl<S: Shard> Router<S> {
     }
 }
 
-/// Whether a member leads, or hears from a leader. It is not enough that it names one, because a
-/// member without a vote never campaigns, and so names the leader of its term for ever.
+/// Whether a member knows a leader, and can serve with it. It is not enough that it names one,
+/// because a member without a vote never campaigns, and so names the leader of its term for ever.
 pub(crate) fn has_leader(status: &Status) -> bool {
-    let is_heard = status.leader_contact_age.is_some_and(|age| age < LEADER_SILENCE);
-    status.is_leader || status.leader.is_some() && is_heard
+    status.can_serve && status.leader.is_some()
 }
 
 fn answer<S: Shard>(range: &Range<S>, key: &Key, query: S::Query) -> Result<Served, Error> {

@@ -146,8 +146,9 @@ impl Lessor {
         self.expired
     }
 
-    /// Appends the commands that are due to `proposals`. `now_us` is monotonic. `leads_in` is this
-    /// member's term as leader, once it has applied an entry of that term.
+    /// Appends the commands that are due to `proposals`. `now_us` is the lease time, here and in
+    /// all other methods. `leads_in` is this member's term as leader, once it has applied an entry
+    /// of that term.
     pub(crate) fn step(
         &mut self,
         now_us: u64,

@@ -1,8 +1,9 @@
 //! Lease expiry and renewal.
 //!
 //! Members' clocks differ, so the state machine reads no clock. It holds each lease with the
-//! remaining TTL from which a new leader continues. The leader counts down by its own clock
-//! ([`Lessor`]), and the other members forward renewals to it as leader calls.
+//! remaining TTL from which a new leader continues. The leader counts down ([`Lessor`]) by its
+//! [lease time](jangada_ops::LocalMember::lease_time), which stands still while nobody can renew.
+//! The other members forward renewals to it as leader calls.
 //!
 //! A renewal normally writes no log entry. But if the state machine holds less than the full TTL
 //! for the lease, a new leader would end it too early, so the renewal must go through the log.

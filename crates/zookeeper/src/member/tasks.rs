@@ -11,14 +11,13 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use jangada::Term;
 use jangada_ops::backup::{BackupSettings, Repository, State, Subject, run_schedule};
-use jangada_ops::timestamp::unix_ms;
 use jangada_ops::{Cluster, Runtime, TokioRuntime};
 
 use super::folder::{Folder, Identity};
 use super::{COMMAND_VERSION, Context, RunError};
 use crate::config::{Address, ServerFiles};
 use crate::ensemble::{Ensemble, Server};
-use crate::service::{Mode, Shared};
+use crate::service::{Health, Mode, Shared};
 use crate::state::{Command, Phase};
 use crate::tree::BUILT_IN;
 use crate::tree::image::Image;
@@ -29,39 +28,41 @@ const TICK: Duration = Duration::from_millis(100);
 /// [`TICK`] because clients are waiting.
 const WAITING_TICK: Duration = Duration::from_millis(10);
 
-/// For how many election timeouts a member keeps its clients without a leader. An election takes
-/// milliseconds, or up to two timeouts if the old leader has vanished without a sign.
-const LEADERLESS_TIMEOUTS: u32 = 2;
+/// For how many election timeouts after its start a member lets clients wait for a leader. An
+/// election takes up to two.
+const STARTING_TIMEOUTS: u32 = 2;
 
 /// The most deletions of containers and TTL nodes in flight.
 const COLLECTED_MAX: usize = 1024;
 
-/// Sets the service's [`Mode`] from the member's health and from whether it has a leader. The mode
-/// stays unchanged during a short election, so that clients keep their connections.
+/// Sets the service's [`Mode`] from the member's health.
 pub(crate) async fn follow_health(context: &Context) {
     let config = &context.config;
-    let mut led_at = Instant::now();
+    let starting_until = Instant::now() + STARTING_TIMEOUTS * config.election_timeout;
     loop {
         let member = context.member.get();
-        let has_leader = context.is_checked.load(Ordering::Relaxed)
-            && member.is_some_and(|member| member.status().leader.is_some());
+        let status = member.filter(|_| context.is_checked.load(Ordering::Relaxed));
+        let status = status.map(Cluster::status).unwrap_or_default();
+        let is_starting = match status.can_serve {
+            true => !context.has_moved_in.load(Ordering::Relaxed),
+            false => Instant::now() < starting_until,
+        };
         let mut task = std::task::Context::from_waker(Waker::noop());
         // An unhealthy member is quarantined, or a disk keeps it from applying entries.
         let is_unhealthy =
             member.is_some_and(|member| member.shutdown().watch().poll(&mut task).is_ready());
-        if has_leader {
-            led_at = Instant::now();
-        }
+
+        let has_leader = status.leader.is_some();
         let (before, mode) = context.service.with(|service| {
             let before = service.mode();
-            let mode = match before {
-                _ if is_unhealthy || service.state().phase() == Phase::Closed => Mode::Down,
-                _ if has_leader && !context.has_moved_in.load(Ordering::Relaxed) => Mode::Starting,
-                _ if has_leader => Mode::Serving,
-                _ if led_at.elapsed() < LEADERLESS_TIMEOUTS * config.election_timeout => before,
-                _ if config.has_read_only_mode && service.is_open() => Mode::ReadOnly,
-                _ => Mode::Down,
+            let health = Health {
+                can_serve: status.can_serve,
+                knows_leader: has_leader,
+                is_starting,
+                allows_read_only: config.has_read_only_mode && service.is_open(),
             };
+            let is_down = is_unhealthy || service.state().phase() == Phase::Closed;
+            let mode = if is_down { Mode::Down } else { before.next(health) };
             service.set_mode(mode);
             (before, mode)
         });
@@ -126,7 +127,8 @@ pub(crate) async fn accept_touches(context: Arc<Context>, call: Bytes) -> Option
     // extension and could expire the session too early.
     context.handle().read_barrier().await.ok()?;
     let term = context.member().leads_in()?;
-    Some(context.service.with(|service| service.accept_touches(&call, term, TokioRuntime.now())))
+    let now = context.member().lease_time();
+    Some(context.service.with(|service| service.accept_touches(&call, term, now)))
 }
 
 /// Ends the sessions whose time is up, while this member leads.
@@ -134,7 +136,9 @@ pub(crate) async fn expire_sessions(context: &Context) {
     loop {
         tokio::time::sleep(TICK).await;
         let term = context.member().leads_in();
-        for command in context.service.with(|service| service.expire(term, TokioRuntime.now())) {
+        let now = context.member().lease_time();
+        context.service.with(|service| service.close_silent_readers(TokioRuntime.now()));
+        for command in context.service.with(|service| service.expire(term, now)) {
             // The result is not needed, because the service repeats an expiry that has not been
             // applied.
             drop(context.handle().propose_in_term(
@@ -155,10 +159,11 @@ pub(crate) async fn collect(context: &Context) {
         if context.member().leads_in().is_none() {
             continue;
         }
+        let time_ms = context.handle().with_status(|status| status.time_ms);
         let paths: Vec<String> = context.service.with(|service| {
             service
                 .state()
-                .due_for_collection(unix_ms().cast_signed(), unused_ms)
+                .due_for_collection(time_ms.cast_signed(), unused_ms)
                 .map(str::to_owned)
                 .collect()
         });

@@ -1,17 +1,20 @@
 //! Keeps the sessions of live clients, and expires the others.
 //!
 //! Only the leader counts down each session's timeout, and it ends a session with a command. The
-//! members tell the leader which clients they have heard from. Such a report is a *touch*. Touches
-//! stay out of the log: a member sends many in one leader call, and the leader confirms its role
-//! before it accepts them. A new leader gives every session its full timeout again.
+//! members tell the leader which clients they have heard from, and how long ago. Such a report is a
+//! *touch*. Touches stay out of the log: a member sends many in one leader call, and the leader
+//! confirms its role before it accepts them. The leader counts by its
+//! [lease time](jangada_ops::LocalMember::lease_time), which stands still while no touch can be
+//! taken. A new leader gives every session its full timeout again.
 //!
 //! A lock must not pass to another client while its holder still believes that it holds the lock.
 //! Clients give up a connection after two thirds of the timeout without a byte from the server. So
-//! a member sends to a client only within one third of the timeout after it sent a touch that the
-//! leader has confirmed (service invariant 3). That period is the connection's *lease*:
+//! a member sends to a client only within one third of the timeout after a request whose touch the
+//! leader has confirmed (service invariant 3). That period is the connection's *lease*. An idle
+//! client pings at the same interval:
 //!
 //! ```text
-//!   touch sent       last byte to the client           client gives up
+//!   request          last byte to the client           client gives up
 //!   |----- 1/3 -----|--------------- 2/3 -------------|
 //!     |------------------ the leader's timeout ---------|  the session can expire
 //! ```
@@ -19,7 +22,7 @@
 //! For example, session S on server 2 has a timeout of 6 s, and owns the ephemeral node `/lock`:
 //!
 //! ```text
-//! 0.0 s   Server 2 sends a touch for S.
+//! 0.0 s   The client pings, and server 2 sends a touch for S.
 //! 0.1 s   The leader sets the deadline of S to 6.1 s, and confirms the touch.
 //! 0.5 s   Server 2 is cut off from the leader, but still answers the client.
 //! 2.0 s   The lease ends, and server 2 sends nothing more to the client.
@@ -41,7 +44,7 @@ use crate::wire::Reader;
 /// The tag of the leader call with touches (`docs/internals/wire-format.md`).
 pub const TAG_TOUCHES: u8 = 8;
 
-/// The most touches in one leader call. At 16 bytes each, they fill half of what a call may carry.
+/// The most touches in one leader call. At 20 bytes each, they fit into what a call may carry.
 const TOUCHES_MAX: usize = 8192;
 
 /// A round also takes the touches that become due within this time, so that fewer calls are needed.
@@ -60,31 +63,48 @@ const MOVE_GRACE: Duration = Duration::from_secs(30);
 /// monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct Lease {
-    /// When the last confirmed touch was sent.
-    confirmed: Duration,
-    /// When the last touch was sent. That touch is in flight if this time is later than
-    /// `confirmed`.
-    sent: Duration,
     /// When the client was last heard.
     heard: Duration,
-    /// Whether a touch for the connection is waiting in [`Touches`].
-    is_scheduled: bool,
+    /// What `heard` was in the last touch that was sent.
+    reported: Duration,
+    /// What `heard` was in the last touch that the leader has confirmed.
+    confirmed: Duration,
+    /// When the connection's touch in [`Touches`] is due, if one is waiting.
+    due: Option<Duration>,
 }
 
 impl Lease {
     /// Starts the lease at the handshake. The command that opens or moves a session restarts the
     /// leader's countdown, so it counts as a confirmed touch.
     pub(super) fn begin(&mut self, now: Duration) {
-        *self = Lease { confirmed: now, sent: now, heard: now, is_scheduled: false };
+        *self = Lease { heard: now, reported: now, confirmed: now, due: None };
     }
+}
+
+impl Connection {
+    /// Whether the lease allows the connection to send now. If not, the output waits for the touch
+    /// of the client's next request. Events are no sign of life, so they cause no touch.
+    pub(super) fn may_send(&self, now: Duration) -> bool {
+        // A session of read-only mode holds no locks. A closed connection ends right after its
+        // output, so its client is not misled either.
+        matches!(self.phase, Phase::ReadOnly | Phase::Closed)
+            || now < self.lease.confirmed + self.timeout() / 3
+    }
+}
+
+/// A session whose client was heard at this monotonic time.
+#[derive(Clone, Copy, Debug)]
+struct Touch {
+    session: i64,
+    heard: Duration,
 }
 
 /// The touches that this member has yet to send.
 #[derive(Debug, Default)]
 pub(super) struct Touches {
-    /// The session to touch, by due time and connection. A touch is sent even if its connection has
-    /// closed, so that the client has the whole timeout to reconnect.
-    due: BTreeMap<(Duration, ConnectionId), i64>,
+    /// The touches by due time and connection. A touch is sent even if its connection has closed,
+    /// so that the client has the whole timeout to reconnect.
+    due: BTreeMap<(Duration, ConnectionId), Touch>,
     /// The waker of the task that sends the touches.
     waker: Option<Waker>,
 }
@@ -93,7 +113,7 @@ pub(super) struct Touches {
 #[derive(Debug)]
 pub struct TouchRound {
     sent: Duration,
-    touches: Vec<(ConnectionId, i64)>,
+    touches: Vec<(ConnectionId, Touch)>,
 }
 
 impl TouchRound {
@@ -101,18 +121,19 @@ impl TouchRound {
     #[must_use]
     pub fn call(&self) -> Bytes {
         let mut call = vec![TAG_TOUCHES];
-        for (owner, session) in &self.touches {
+        for (owner, Touch { session, heard }) in &self.touches {
+            let age_ms = self.sent.saturating_sub(*heard).as_millis();
             call.put_u64(owner.0);
             call.put_i64(*session);
+            call.put_i32(age_ms.try_into().unwrap_or(i32::MAX));
         }
         call.into()
     }
 }
 
 impl Touches {
-    /// Records that the client has sent something, and schedules a touch. The touch is due half a
-    /// lease after the previous one, so a busy session's lease is renewed before its replies have
-    /// to wait.
+    /// Records that the client has sent something, and schedules a touch. The touch is due halfway
+    /// through the lease, so a busy session's lease is renewed before its replies have to wait.
     pub(super) fn heard(
         &mut self,
         id: ConnectionId,
@@ -121,35 +142,15 @@ impl Touches {
         woken: &mut Vec<Waker>,
     ) {
         connection.lease.heard = now;
-        let due = connection.lease.sent + connection.timeout() / 6;
+        let due = connection.lease.reported + connection.timeout() / 6;
         self.schedule(id, connection, due, woken);
     }
 
-    /// Whether the connection's lease allows it to send now.
-    ///
-    /// If the lease has ended, this schedules a touch, but only if the client was heard within half
-    /// of its timeout. A live client pings more often than that, and pending events must not keep
-    /// the session of a dead client alive.
-    pub(super) fn may_send(
-        &mut self,
-        id: ConnectionId,
-        connection: &mut Connection,
-        now: Duration,
-        woken: &mut Vec<Waker>,
-    ) -> bool {
-        let Lease { confirmed, sent, heard, .. } = &connection.lease;
-        let timeout = connection.timeout();
-        // A session of read-only mode holds no locks. A closed connection ends right after its
-        // output, so its client is not misled either.
-        if matches!(connection.phase, Phase::ReadOnly | Phase::Closed)
-            || now < *confirmed + timeout / 3
-        {
-            return true;
+    /// Brings the waiting touch of a connection up to date, because the connection is removed.
+    pub(super) fn disconnected(&mut self, id: ConnectionId, connection: &Connection) {
+        if let Some(touch) = connection.lease.due.and_then(|due| self.due.get_mut(&(due, id))) {
+            touch.heard = connection.lease.heard;
         }
-        if sent == confirmed && now < *heard + timeout / 2 {
-            self.schedule(id, connection, now, woken);
-        }
-        false
     }
 
     /// Schedules a touch at `due`, unless one is waiting already or the connection has no
@@ -161,20 +162,21 @@ impl Touches {
         due: Duration,
         woken: &mut Vec<Waker>,
     ) {
-        if connection.lease.is_scheduled
+        if connection.lease.due.is_some()
             || !matches!(connection.phase, Phase::Open | Phase::Draining)
         {
             return;
         }
-        connection.lease.is_scheduled = true;
+        connection.lease.due = Some(due);
         if self.due.first_key_value().is_none_or(|((first, _), _)| due < *first) {
             woken.extend(self.waker.take());
         }
-        self.due.insert((due, id), connection.session);
+        let touch = Touch { session: connection.session, heard: connection.lease.heard };
+        self.due.insert((due, id), touch);
     }
 }
 
-/// The deadlines of all sessions, which only the leader keeps. They are not replicated.
+/// The deadlines of all sessions, in lease time. Only the leader keeps them.
 #[derive(Debug, Default)]
 pub(super) struct Countdown {
     /// The term in which this member leads and keeps the deadlines; `None` if it does not.
@@ -221,6 +223,14 @@ impl Countdown {
         }
     }
 
+    /// Postpones a deadline, but never brings it forward. The age of a touch includes pauses, which
+    /// the lease time leaves out.
+    fn extend(&mut self, session: i64, deadline: Duration) {
+        if self.deadlines.get(&session).is_none_or(|known| *known < deadline) {
+            self.set(session, deadline);
+        }
+    }
+
     fn set(&mut self, session: i64, deadline: Duration) {
         if let Some(earlier) = self.deadlines.insert(session, deadline) {
             self.queue.remove(&(earlier, session));
@@ -251,12 +261,13 @@ impl Service {
             && let Some(next) =
                 self.touches.due.first_entry().filter(|entry| entry.key().0 <= now + BATCH_WINDOW)
         {
-            let ((_, id), session) = next.remove_entry();
-            touches.push((id, session));
-            if let Some(connection) = self.connections.get_mut(&id) {
-                connection.lease.sent = now;
-                connection.lease.is_scheduled = false;
+            let ((_, id), mut touch) = next.remove_entry();
+            if let Some(Connection { lease, .. }) = self.connections.get_mut(&id) {
+                touch.heard = lease.heard;
+                lease.reported = lease.heard;
+                lease.due = None;
             }
+            touches.push((id, touch));
         }
         Ok(TouchRound { sent: now, touches })
     }
@@ -268,16 +279,16 @@ impl Service {
     /// sent again.
     pub fn touched(&mut self, round: TouchRound, response: Option<&[u8]>, now: Duration) {
         let response = response.filter(|verdicts| verdicts.len() == round.touches.len());
-        for (place, (id, _)) in round.touches.into_iter().enumerate() {
+        for (place, (id, touch)) in round.touches.into_iter().enumerate() {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             match response.map(|verdicts| verdicts[place] != 0) {
-                Some(true) => connection.lease.confirmed = round.sent,
+                Some(true) => connection.lease.confirmed = touch.heard,
                 Some(false) if matches!(connection.phase, Phase::Open) => connection.close(),
                 // The client's own closeSession may have ended the session. Keep the connection, so
                 // that the client gets the reply.
                 Some(false) => {}
                 None => {
-                    connection.lease.sent = connection.lease.confirmed;
+                    connection.lease.reported = connection.lease.confirmed;
                     self.touches.schedule(id, connection, now + RETRY_PAUSE, &mut self.woken);
                 }
             }
@@ -291,31 +302,30 @@ impl Service {
     /// if it is confirmed, and 0 if the session is expiring, has ended or has moved.
     ///
     /// The member must lead in `term`, and must have confirmed that with a read barrier since the
-    /// call arrived.
+    /// call arrived. `now` is its lease time after that barrier.
     pub fn accept_touches(&mut self, call: &[u8], term: u64, now: Duration) -> Bytes {
         self.countdown.lead(term, &self.state, now);
         let mut reader = Reader(call.get(1..).unwrap_or_default());
         let mut verdicts = Vec::new();
-        while let (Ok(owner), Ok(id)) = (reader.u64(), reader.i64()) {
+        while let (Ok(owner), Ok(id), Ok(age_ms)) = (reader.u64(), reader.i64(), reader.i32()) {
             let session = self.state.sessions().get(&id);
             let alive = session
                 .filter(|session| session.owner == owner && !self.countdown.expiring.contains(&id));
-            alive.inspect(|session| self.countdown.set(id, now + session.timeout()));
+            let age = Duration::from_millis(age_ms.unsigned_abs().into());
+            let left = alive.map(|session| session.timeout().saturating_sub(age));
+            left.inspect(|left| self.countdown.extend(id, now + *left));
             verdicts.push(alive.is_some().into());
         }
         verdicts.into()
     }
 
     /// Returns the commands that end the sessions whose deadlines have passed. Call this several
-    /// times a second.
+    /// times a second, with the lease time.
     ///
     /// `term` is the term in which this member leads and has applied an entry, if there is one.
     /// Propose the commands [in that term](jangada::raw::Handle::propose_in_term), because a later
     /// leader may confirm touches for these sessions again.
     pub fn expire(&mut self, term: Option<u64>, now: Duration) -> Vec<BytesMut> {
-        if self.mode == super::Mode::ReadOnly {
-            self.close_silent_readers(now);
-        }
         let Some(term) = term.filter(|_| self.is_open()) else {
             self.countdown = Countdown::default();
             return Vec::new();
@@ -333,7 +343,10 @@ impl Service {
 
     /// Closes the connections of read-only mode whose clients have been silent for their whole
     /// timeout. The leader does not know these sessions, so it cannot expire them.
-    fn close_silent_readers(&mut self, now: Duration) {
+    pub(crate) fn close_silent_readers(&mut self, now: Duration) {
+        if self.mode != super::Mode::ReadOnly {
+            return;
+        }
         for connection in self.connections.values_mut() {
             if matches!(connection.phase, Phase::ReadOnly)
                 && connection.lease.heard + connection.timeout() < now

@@ -14,8 +14,8 @@
 //! 1. A connection's replies have the order of its requests, and each read sees exactly those of
 //!    its connection's writes that came before it.
 //! 2. An event precedes every reply that shows the change.
-//! 3. A connection sends only within a third of its session's timeout after a touch that the leader
-//!    has confirmed (`liveness.rs`).
+//! 3. A connection sends only within a third of its session's timeout after a request whose touch
+//!    the leader has confirmed (`liveness.rs`).
 
 pub(crate) mod audit;
 mod auth;
@@ -94,10 +94,39 @@ pub enum Mode {
     Starting,
     /// The member accepts all clients.
     Serving,
-    /// The member has no leader, and accepts only clients that allow read-only mode.
+    /// The member cannot serve, and accepts only clients that allow read-only mode.
     ReadOnly,
     /// The member accepts no clients, so that they try other members.
     Down,
+}
+
+/// What decides the [`Mode`] of a member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Health {
+    /// Whether the member [can serve](jangada::Status::can_serve).
+    pub can_serve: bool,
+    /// Whether it knows a leader at this moment.
+    pub knows_leader: bool,
+    /// Whether it has only just started, or waits for its tree.
+    pub is_starting: bool,
+    /// Whether it may serve the clients that accept read-only mode.
+    pub allows_read_only: bool,
+}
+
+impl Mode {
+    /// The mode that follows this one. It stays the same during an ordinary election, so that
+    /// clients keep their connections.
+    #[must_use]
+    pub fn next(self, health: Health) -> Mode {
+        match health {
+            Health { can_serve: true, knows_leader: false, .. } => self,
+            Health { can_serve: true, is_starting: true, .. } => Mode::Starting,
+            Health { can_serve: true, .. } => Mode::Serving,
+            Health { is_starting: true, .. } if self == Mode::Starting => self,
+            Health { allows_read_only: true, .. } => Mode::ReadOnly,
+            Health { .. } => Mode::Down,
+        }
+    }
 }
 
 /// The replicated state, and the connections of one member.
@@ -252,7 +281,9 @@ impl Service {
         &self.state
     }
 
-    pub(crate) fn mode(&self) -> Mode {
+    /// Which clients the member accepts.
+    #[must_use]
+    pub fn mode(&self) -> Mode {
         self.mode
     }
 

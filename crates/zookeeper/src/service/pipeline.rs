@@ -140,7 +140,9 @@ impl Service {
     /// Removes a connection and its watches. The session stays until it expires, so that the client
     /// can resume it.
     pub fn disconnect(&mut self, id: ConnectionId) {
-        self.connections.remove(&id);
+        if let Some(connection) = self.connections.remove(&id) {
+            self.touches.disconnected(id, &connection);
+        }
         self.watches.remove_all(id);
     }
 
@@ -183,10 +185,7 @@ impl Service {
         }
         if let Some(Waiting::Members { is_requested }) = &mut connection.waiting {
             step.wait = (!std::mem::replace(is_requested, true)).then_some(Wait::Members);
-        } else if can_send
-            && !connection.output.is_empty()
-            && self.touches.may_send(id, connection, now, &mut self.woken)
-        {
+        } else if can_send && !connection.output.is_empty() && connection.may_send(now) {
             step.output = connection.take_output();
             let measured = &mut self.measurements;
             let arrivals = connection.answered.drain(..).map(|request| {

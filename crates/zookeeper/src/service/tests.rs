@@ -328,6 +328,33 @@ fn a_member_is_silent_without_a_fresh_touch_and_the_session_expires_only_later()
 }
 
 #[test]
+fn a_session_counts_from_its_last_request_although_its_watch_fires() {
+    let mut cluster = Cluster::new();
+    let [writer, watcher] = [0, 1].map(|member| cluster.connect(member, None));
+    cluster.ask(&writer, &[create("/a", "", 0)]);
+    cluster.expire(1);
+    let last_request = TIMEOUT / 10;
+    cluster.now = last_request;
+    cluster.ask(&watcher, &[watch("/a")]);
+    cluster.now = TIMEOUT / 5;
+    assert!(cluster.touch());
+
+    cluster.now = last_request + TIMEOUT * 2 / 5;
+    cluster
+        .step(&writer, &[set("/a", "1")])
+        .proposals
+        .iter()
+        .for_each(|(_, it)| cluster.commit(it));
+    assert_eq!(cluster.ask(&watcher, &[]), "", "its lease is over");
+    assert!(!cluster.touch(), "an event is no sign of life");
+
+    cluster.now = last_request + TIMEOUT;
+    assert_eq!(cluster.expire(1).len(), 1, "only the writer's session has ended");
+    cluster.now += Duration::from_millis(1);
+    assert_eq!(cluster.expire(1).len(), 1);
+}
+
+#[test]
 fn an_expiry_spares_a_session_that_was_resumed_before_it() {
     let mut cluster = Cluster::new();
     let old = cluster.connect(0, None);

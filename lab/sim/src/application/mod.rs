@@ -161,13 +161,13 @@ impl<M: StateMachine> Witness<M> {
             .iter()
             .enumerate()
             .find_map(|(place, entry)| Some((place, wrong_command(entry)?)))?;
-        let Header { log_id, version, time_ms, proposal_id: origin, group, .. } =
+        let Header { log_id, version, time_ms, lease_time_ms, proposal_id: origin, group, .. } =
             commands[place].header();
         let mut buffer = EntryBuilder::buffer(other.len());
         buffer.extend_from_slice(&other);
         let builder = EntryBuilder::new(buffer, EntryType::Command, version, group, origin);
         let mut taken = commands.to_vec();
-        taken[place] = builder.stamp(log_id, time_ms);
+        taken[place] = builder.with_lease_time(lease_time_ms).stamp(log_id, time_ms);
         (observed.fault_pending, observed.fault_injected) = (false, true);
         Some(taken)
     }

@@ -111,6 +111,7 @@ fn entries<S: Replicated<Command: Debug>>(
         };
         let proposal_id = ProposalId { boot_id: 1, sequence: index };
         EntryBuilder::new(envelope.encode(), EntryType::Command, version, 0, proposal_id)
+            .with_lease_time(time_ms(index) - time_ms(0))
             .stamp(log_id(index), time_ms(index))
     };
     (1..=ENTRIES).map(entry).collect()

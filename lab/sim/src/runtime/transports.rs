@@ -279,6 +279,9 @@ fn repeat_of(message: &PeerMessage) -> Repeat {
         | PeerMessage::HashRequest { .. }
         | PeerMessage::HashResponse { .. }
         | PeerMessage::HashDiffers { .. }
+        | PeerMessage::Ping { .. }
+        | PeerMessage::Pong(_)
+        | PeerMessage::Padding
         | PeerMessage::Host(_) => Repeat::Allowed,
     }
 }

@@ -64,6 +64,9 @@ impl Sandbox {
     }
 
     pub(super) fn send(&mut self, from: NodeId, to: NodeId, message: PeerMessage) {
+        if let PeerMessage::Ping { .. } | PeerMessage::Pong(_) | PeerMessage::Padding = message {
+            return self.send_unseen(from, to, message);
+        }
         let (way, payload) = ((from, to, message.class()), Payload::from(&message));
         let due_us = self.with_network(|network, context| {
             network.send(context, way, message);
@@ -74,6 +77,14 @@ impl Sandbox {
         let is_blocked = due_us.is_none();
         let due_us = due_us.or(Some(self.now_us() + TIMING.delay_us.1));
         self.observe(Observation::Sent { from, to, message: payload, due_us, is_blocked });
+    }
+
+    /// Delivers a message at once. Pings are no part of Raft, and would only distract a reader.
+    fn send_unseen(&mut self, from: NodeId, to: NodeId, message: PeerMessage) {
+        let is_open = self.network.is_connected(from, to, message.class());
+        if is_open && !self.network.blocks(from, to) && self.is_responsive(to) {
+            self.push_event(to, Event::Received { from, message });
+        }
     }
 
     /// The time and the place of the next flight to arrive. Messages wait for a paused member.

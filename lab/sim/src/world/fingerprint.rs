@@ -263,6 +263,9 @@ fn peer_message(message: &PeerMessage, into: &mut Fingerprint) {
         }
         PeerMessage::ClaimDeclined { term } => term.hash(into),
         PeerMessage::Host(message) => message.hash(into),
+        PeerMessage::Ping { sent_us, wants_ping } => (sent_us, wants_ping).hash(into),
+        PeerMessage::Pong(pong) => pong.hash(into),
+        PeerMessage::Padding => {}
         PeerMessage::HashRequest { index } => index.hash(into),
         PeerMessage::HashResponse { index, hash } | PeerMessage::HashDiffers { index, hash } => {
             (index, hash).hash(into);

@@ -1,4 +1,4 @@
-//! Ends a stream whose client requires a leader, if the member has none.
+//! Ends a stream whose client requires a leader, if the member cannot serve.
 //!
 //! A member that is cut off from the cluster applies nothing, so its streams would fall silent
 //! without an error. Ending them lets the client try another member.
@@ -10,20 +10,15 @@ use jangada_store::MemberApi;
 
 use super::ticks::Ticks;
 
-/// How many election timeouts the member may be without a leader before the stream ends. This is
-/// etcd's value, and lets a stream survive an ordinary election.
-const TIMEOUTS_MAX: u32 = 3;
-
-/// Checks for a leader once per election timeout.
+/// Checks once per election timeout whether the member can serve, which it still can during an
+/// ordinary election.
 pub(in crate::grpc) struct LeaderWatch {
     ticks: Ticks,
-    /// Consecutive checks that found no leader.
-    missed: u32,
 }
 
 impl LeaderWatch {
     pub(in crate::grpc) fn new(api: &impl MemberApi, election_timeout: Duration) -> LeaderWatch {
-        LeaderWatch { ticks: Ticks::new(api, election_timeout), missed: 0 }
+        LeaderWatch { ticks: Ticks::new(api, election_timeout) }
     }
 
     pub(in crate::grpc) fn poll_lost(
@@ -32,9 +27,7 @@ impl LeaderWatch {
         context: &mut Context<'_>,
     ) -> Poll<()> {
         while self.ticks.poll_tick(api, context).is_ready() {
-            let missing = api.status().leader.is_none();
-            self.missed = if missing { self.missed + 1 } else { 0 };
-            if self.missed >= TIMEOUTS_MAX {
+            if !api.status().can_serve {
                 return Poll::Ready(());
             }
         }

@@ -38,9 +38,8 @@ pub struct SessionLimits {
     /// reply's length plus 32 bytes. Beyond that, the least recently used sessions end. By default
     /// 64 MiB.
     pub table_bytes_max: usize,
-    /// How long an unused session lasts, in cluster time. By default an hour. If a leader's clock
-    /// is ahead by this much, and the leader has seen no entry since it started, its next command
-    /// can end all sessions.
+    /// How long an unused session lasts at least. By default an hour. Only time in which the group
+    /// could take commands counts, no wall clock matters, and a new leader counts from the start.
     pub timeout: Duration,
 }
 

@@ -8,6 +8,8 @@
 //! | 8 | fingerprint of the limits |
 //! | 8 | cluster time of the last use, in milliseconds |
 //! | 8 | index of the last use |
+//! | 8 | term of the last use |
+//! | 8 | lease time of the last use, in milliseconds |
 //! | 8 | the serial number up to which replies were dropped |
 //! | 4 | number of replies, which belong to the following serial numbers |
 //! | 4 + n | for each reply, its length and its bytes; the length is all ones if it was not kept |
@@ -15,17 +17,18 @@
 use std::collections::VecDeque;
 
 use bytes::BufMut;
-use jangada_raft::Index;
+use jangada_entry::Header;
+use jangada_raft::{Index, Term};
 
 use super::command::take_u64;
 use super::error::SessionTableError;
 use super::limits::{REPLY_BYTES, SESSION_BYTES, SessionLimits};
 
 /// The version of the row's format above.
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 
 /// The encoded size of a row without replies.
-const FIXED_BYTES: usize = 2 + 4 * 8 + 4;
+const FIXED_BYTES: usize = 2 + 6 * 8 + 4;
 
 /// The length that marks a reply that was not kept.
 const NOT_KEPT: u32 = u32::MAX;
@@ -37,12 +40,28 @@ const SPARE_REPLIES: usize = 8;
 /// The encoded reply to an applied command; `None` if it was too large to keep.
 pub(super) type StoredReply = Option<Box<[u8]>>;
 
-/// The time and the index of the last entry that used a session. Cluster time never decreases, so
-/// these values sort in the order of the log.
+/// The last entry that used a session. Cluster time never decreases, so these values sort in the
+/// order of the log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct LastUse {
-    pub(super) time_ms: u64,
-    pub(super) index: Index,
+    time_ms: u64,
+    index: Index,
+    term: Term,
+    lease_time_ms: u64,
+}
+
+impl LastUse {
+    pub(super) fn by(header: &Header) -> LastUse {
+        let Header { time_ms, log_id, lease_time_ms, .. } = *header;
+        LastUse { time_ms, index: log_id.index, term: log_id.term, lease_time_ms }
+    }
+
+    /// For how long a session has certainly been idle at the entry `now`. Each term's lease time
+    /// starts at 0, so only that of the present term is known.
+    pub(super) fn idle_ms(self, now: LastUse) -> u64 {
+        let used_ms = if self.term == now.term { self.lease_time_ms } else { 0 };
+        now.lease_time_ms.saturating_sub(used_ms)
+    }
 }
 
 /// An open session.
@@ -116,6 +135,8 @@ impl Row {
         bytes.put_u64_le(limits.fingerprint());
         bytes.put_u64_le(self.last_use.time_ms);
         bytes.put_u64_le(self.last_use.index.0);
+        bytes.put_u64_le(self.last_use.term.0);
+        bytes.put_u64_le(self.last_use.lease_time_ms);
         bytes.put_u64_le(self.dropped_up_to);
         bytes.put_u32_le(self.replies.len() as u32);
         for reply in &self.replies {
@@ -146,8 +167,12 @@ impl Row {
     /// Decodes the fields after the version and the fingerprint. Returns `None` if they are
     /// invalid, or if bytes are left over.
     fn decode_fields(mut rest: &[u8]) -> Option<Row> {
-        let last_use =
-            LastUse { time_ms: take_u64(&mut rest)?, index: Index(take_u64(&mut rest)?) };
+        let last_use = LastUse {
+            time_ms: take_u64(&mut rest)?,
+            index: Index(take_u64(&mut rest)?),
+            term: Term(take_u64(&mut rest)?),
+            lease_time_ms: take_u64(&mut rest)?,
+        };
         // No real session reaches 2^63 commands, and counting on from such a number could overflow.
         let dropped_up_to = take_u64(&mut rest).filter(|serial| *serial < u64::MAX / 2)?;
         let mut row = Row { is_stored: true, dropped_up_to, ..Row::new(last_use) };

@@ -16,10 +16,11 @@
 //! ```
 //!
 //! A client may vanish without closing its session, so idle sessions expire. All members must end a
-//! session at the same entry, so the table uses the cluster time in the entries, and no clock.
-//! Suppose that the timeout is an hour, and that entry 13 has the time 10:00. The first command
-//! with a time of 11:00 or later ends her session, even if Bob has proposed that command. Alice's
-//! command 4 is then refused as `Unknown`.
+//! session at the same entry, so the table uses no clock, but the lease time in the entries. That
+//! leaves out pauses and outages, in which Alice could not have used her session. Suppose that the
+//! timeout is 60 minutes, and that entry 13 has the lease time 5 minutes. The first command with 65
+//! minutes or more ends her session, even if Bob has proposed that command. Alice's command 4 is
+//! then refused as `Unknown`. A new leader's lease time starts at 0, and so does her timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -190,9 +191,9 @@ impl SessionTable {
         apply: impl FnOnce(&[u8]) -> Result<R, E>,
     ) -> Result<ApplyResult<SessionReply<R>>, E> {
         let header = entry.header();
-        let now = LastUse { time_ms: header.time_ms, index: header.log_id.index };
+        let now = LastUse::by(&header);
         if !self.rows.is_empty() {
-            self.expire(now.time_ms);
+            self.expire(now);
         }
         let mut result = match SessionCommand::decode(entry.payload()) {
             Some(SessionCommand::Plain(command)) => applied(apply(command)?),
@@ -299,10 +300,10 @@ impl SessionTable {
         Some(row)
     }
 
-    /// Ends the sessions that have been idle for too long at this cluster time.
-    fn expire(&mut self, now_ms: u64) {
+    /// Ends the sessions that have been idle for too long at the entry `now`.
+    fn expire(&mut self, now: LastUse) {
         while let Some(&(last_use, session)) = self.by_last_use.first()
-            && now_ms.saturating_sub(last_use.time_ms) >= self.limits.timeout_ms()
+            && last_use.idle_ms(now) >= self.limits.timeout_ms()
         {
             self.end(session);
         }

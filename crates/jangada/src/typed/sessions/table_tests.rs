@@ -21,18 +21,24 @@ struct Counter {
     table: SessionTable,
     count: u64,
     index: u64,
+    term: Term,
+    /// The lease time.
     now_ms: u64,
+    /// The cluster time.
+    time_ms: u64,
 }
 
 impl Counter {
     fn new() -> Counter {
-        Counter { table: SessionTable::new(LIMITS).unwrap(), count: 0, index: 0, now_ms: 5_000_000 }
+        let table = SessionTable::new(LIMITS).unwrap();
+        Counter { table, count: 0, index: 0, term: Term(1), now_ms: 5_000_000, time_ms: 1 }
     }
 
     fn entry(&mut self, buffer: bytes::BytesMut) -> Entry {
         self.index += 1;
         let builder = EntryBuilder::new(buffer, EntryType::Command, 1, 0, ProposalId::default());
-        builder.stamp(LogId { index: Index(self.index), term: Term(1) }, self.now_ms)
+        let log_id = LogId { index: Index(self.index), term: self.term };
+        builder.with_lease_time(self.now_ms).stamp(log_id, self.time_ms)
     }
 
     /// Applies an entry. If the table lets the command through, `reply` turns the new count into
@@ -200,6 +206,22 @@ fn only_the_sessions_that_were_used_or_ended_count_as_changed() {
     assert_eq!(counter.changed(), BTreeMap::from_iter(expected));
 }
 
+#[test]
+fn neither_a_jump_of_the_cluster_time_nor_a_new_leader_shortens_a_session() {
+    let mut counter = Counter::new();
+    let session = counter.open();
+    counter.time_ms += 30 * 86_400_000;
+    counter.apply(SessionCommand::Plain(b"add"));
+    assert_eq!(counter.table.open_sessions(), 1);
+
+    (counter.term, counter.now_ms) = (Term(2), LIMITS.timeout_ms() - 1);
+    counter.apply(SessionCommand::Plain(b"add"));
+    assert_eq!(counter.table.open_sessions(), 1, "the timeout starts again in each term");
+
+    counter.now_ms += 1;
+    assert_eq!(counter.add(session, 1, 0), Refused(Unknown));
+}
+
 /// Invariants 2 and 3: one table stays in memory, and the other is stored and loaded at random.
 #[test]
 fn a_table_that_is_loaded_from_its_changed_rows_gives_the_same_results() {
@@ -215,7 +237,7 @@ fn a_table_that_is_loaded_from_its_changed_rows_gives_the_same_results() {
         let command = match random.u8(0..20) {
             0..=1 => {
                 let log_id = LogId { index: Index(steady.index + 1), term: Term(1) };
-                opened.push(SessionId::opened_by(0, log_id, steady.now_ms));
+                opened.push(SessionId::opened_by(0, log_id, steady.time_ms));
                 SessionCommand::Open
             }
             2 => SessionCommand::Close(session),
@@ -258,7 +280,7 @@ fn rows_that_are_damaged_or_have_other_limits_are_refused() {
     assert_eq!(load(&[(key, &[row, b"x"].concat())]), corrupted);
     assert_eq!(load(&[(key, row), (key, row)]), corrupted);
     assert_eq!(load(&[1, 2, 3, 4].map(|key| (key, row))), corrupted);
-    assert_eq!(load(&[(key, &[2, 0])]), Some(SessionTableError::Version(2)));
+    assert_eq!(load(&[(key, &[9, 0])]), Some(SessionTableError::Version(9)));
     let others = SessionLimits { timeout: Duration::from_secs(7), ..LIMITS };
     let loaded = SessionTable::from_rows(others, [(key, row)]);
     assert_eq!(loaded.err(), Some(SessionTableError::ChangedLimits));
