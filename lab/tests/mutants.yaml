@@ -176,8 +176,8 @@ mutants:
   prints: a member without a leader refuses a watch that requires one
   edits:
   - file: crates/etcd/src/grpc/mod.rs
-    before: status.leader.is_none() && wants_leader(metadata)
-    after: status.leader.is_none() && wants_leader(metadata) && method != Method::Watch
+    before: "!status.has_leader() && wants_leader(metadata)"
+    after: "!status.has_leader() && wants_leader(metadata) && method != Method::Watch"
 
 - name: vote_for_a_forgotten_campaign_counts
   bug: A member that repeats a forgotten campaign counts the votes for the first one
@@ -444,8 +444,8 @@ mutants:
   prints: a session outlives its client's belief in it
   edits:
   - file: crates/zookeeper/src/service/liveness.rs
-    before: "now < *confirmed + timeout / 3"
-    after: "now < *confirmed + timeout * 1000"
+    before: "now < self.lease.confirmed + self.timeout() / 3"
+    after: "now < self.lease.confirmed + self.timeout() * 1000"
 
 - name: doomed_session_is_touched
   bug: The leader accepts a touch after it has proposed the session's expiry
@@ -455,6 +455,51 @@ mutants:
   - file: crates/zookeeper/src/service/liveness.rs
     before: " && !self.countdown.expiring.contains(&id)"
     after: ""
+
+- name: cluster_time_misses_an_outage
+  bug: The cluster time continues from an old entry, and stays behind after an outage
+  find: jangada sim --seed 0 --world sharded --faults suspended=0.01,cluster-killed=0.01
+  prints: the cluster time is that of a majority of right clocks
+  edits:
+  - file: crates/jangada/src/member/time.rs
+    before: self.paced_at(now).max(self.vouched_at(now).unwrap_or(0))
+    after: self.paced_at(now).max(self.vouched_at(now).filter(|_| self.latest_ms == 0).unwrap_or(0))
+
+- name: one_clock_moves_the_cluster_time
+  bug: A leader trusts its own clock, so one that is days ahead expires data for good
+  find: jangada sim --seed 0 --world tally --members 3
+  prints: a minority of wrong clocks does not move the cluster time
+  edits:
+  - file: crates/jangada/src/member/time.rs
+    before: "            time_ms => time_ms,"
+    after: "            time_ms => time_ms.max(now.wall_ms),"
+
+- name: pause_ends_leases
+  bug: Members that have stood still end all leases when they wake
+  find: jangada sim --seed 0 --seeds 1000 --world store --members 3
+  prints: leases never end early
+  edits:
+  - file: crates/jangada/src/member/availability.rs
+    before: "        if takes_renewals {"
+    after: "        *lease_time_us += gap_us;\n        if takes_renewals && gap_us == 0 {"
+
+- name: half_connected_follower_keeps_its_clients
+  bug: A follower that hears the leader, but cannot reach it, claims to serve
+  find: jangada sim --seed 0 --seeds 1000 --world zookeeper --members 3
+  prints: a member that is cut off reports that it cannot serve
+  edits:
+  - file: crates/jangada/src/member/availability.rs
+    before: self.peer_contact_us(leader).min(self.connections.leader_contact_us)
+    after: self.peer_contact_us(leader).max(self.connections.leader_contact_us)
+
+- name: event_renews_a_session
+  bug: A watch that fires counts as a sign of life, so a dead client keeps its lock longer
+  find: jangada sim --seed 0 --seeds 1000 --world zookeeper --members 3
+  prints: a dead client's session ends on time
+  edits:
+  - file: crates/zookeeper/src/service/pipeline.rs
+    before: if received + begun > 0 {
+    after: if received + begun > 0 || !connection.output.is_empty() {
 
 - name: new_leader_forgets_sessions
   bug: A new leader counts only for the sessions that it hears of

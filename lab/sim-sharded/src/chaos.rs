@@ -6,11 +6,13 @@
 //! damages no disk.
 
 use jangada::NodeId;
+use jangada_sim::world::half_alive::{Effect, HALF_ALIVE, Impairment, wrong_clock_ms};
 use jangada_sim::world::topology::Topology;
 use jangada_sim::world::{DRIFT, FAULT_PERIOD};
 use jangada_sim::{Fault, Moment, SECTOR_BYTES, SimDisk};
 
 use crate::departures::Departure;
+use crate::journal::Subject;
 use crate::process::Death;
 use crate::world::{Event, ProcessEvent, World};
 
@@ -90,6 +92,7 @@ impl World {
             self.servers.ids().into_iter().for_each(|host| self.end(host, death));
         }
         self.inject_network_faults();
+        self.inject_impairment();
         self.inject_upgrade();
         for host in self.servers.ids() {
             if let Some(process) = &mut self.servers[host].process {
@@ -100,7 +103,9 @@ impl World {
             self.inject_disk_faults(host);
             self.inject_clock_faults(host);
             self.inject_rollback(host);
+            self.observe_clocks(host);
         }
+        self.time_checker.observe_links(&self.network, self.queue.now_us());
     }
 
     /// Ends all faults, and starts the hosts that are down.
@@ -225,6 +230,43 @@ impl World {
         }
     }
 
+    fn inject_impairment(&mut self) {
+        let now_us = self.now_us();
+        if now_us < self.impaired_until_us {
+            return;
+        }
+        let Some(fault) = HALF_ALIVE.into_iter().find(|fault| self.inject(*fault)) else { return };
+        let impairment = Impairment::draw(fault, &self.servers.ids(), now_us, &mut self.chaos);
+        self.impaired_until_us = impairment.over_us();
+        self.journal.note(Subject::default(), format_args!("{impairment}"));
+
+        impairment.block(&self.network);
+        let Effect::Standstill { machines, stops_clocks } = impairment.effect else { return };
+        for host in machines {
+            self.pause(host, impairment.until_us);
+            if stops_clocks {
+                self.servers[host].clocks.suspend(now_us, impairment.until_us);
+            }
+        }
+    }
+
+    /// Lets a host's process stand still. If it already does, the later of both ends counts.
+    fn pause(&mut self, host: NodeId, until_us: u64) {
+        let until_us = until_us.max(self.servers[host].paused_until_us);
+        self.servers[host].paused_until_us = until_us;
+        self.transports.pause(self.now_us(), host, until_us);
+        self.journal.note(host, format_args!("is paused until {until_us} us"));
+    }
+
+    /// Draws whether a host starts with a wrong wall clock. Its next start mends that.
+    pub(crate) fn draw_clock_at_start(&mut self, host: NodeId) {
+        let offset_ms = self.inject(Fault::ClockWrong).then(|| wrong_clock_ms(&mut self.chaos));
+        self.servers[host].clocks.set_at_start(offset_ms);
+        if let Some(offset_ms) = offset_ms {
+            self.journal.note(host, format_args!("has a wall clock off by {offset_ms} ms"));
+        }
+    }
+
     fn shuffled_hosts(&mut self) -> Vec<NodeId> {
         let mut hosts = self.servers.ids();
         for last in (1..hosts.len()).rev() {
@@ -243,10 +285,8 @@ impl World {
             }
         }
         if self.inject(Fault::Paused) {
-            let until_us = self.draw_end_us(STANDSTILL_US).max(self.servers[host].paused_until_us);
-            self.servers[host].paused_until_us = until_us;
-            self.transports.pause(self.now_us(), host, until_us);
-            self.journal.note(host, format_args!("is paused until {until_us} us"));
+            let until_us = self.draw_end_us(STANDSTILL_US);
+            self.pause(host, until_us);
         }
         if self.draw(Fault::MachineSlow, RARE_TIMES) {
             self.faults.count(Fault::MachineSlow);

@@ -28,6 +28,7 @@ mod calls;
 mod chaos;
 mod checker;
 mod clients;
+mod cluster_time;
 mod departures;
 mod executor;
 mod joining;

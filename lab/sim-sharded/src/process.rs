@@ -15,6 +15,7 @@ use jangada::replica::Replica;
 use jangada::{GroupId, Groups, Handle, IntoReplica, NodeId};
 use jangada_net::MemberList;
 use jangada_net::handshake::PeerKey;
+use jangada_raft::Configuration;
 use jangada_shards::driver::{Directory, Router, RouterStart, run_agent};
 use jangada_sim::panics;
 use jangada_sim::runtime::{self, EndpointStart, Found, LogThread, Recovery, Settings};
@@ -61,6 +62,8 @@ pub(crate) struct Server {
     /// The list with which it has joined, unless it is a founder.
     pub(crate) member_list: Option<MemberList>,
     pub(crate) clocks: Clocks,
+    /// The configuration that its root member was last seen with.
+    pub(crate) root_configuration: Configuration,
     /// The copy of the directory that its next process starts with.
     saved: Arc<Directory>,
     /// Counts the ended processes, so that events for an earlier one are dropped.
@@ -119,6 +122,7 @@ impl Server {
             key: Arc::new(PeerKey::generate()),
             member_list: None,
             clocks: Clocks::default(),
+            root_configuration: Configuration::default(),
             saved: Arc::default(),
             boot: 0,
             process: None,
@@ -181,6 +185,7 @@ impl World {
         if self.has_yet_to_join(host) {
             return self.ask_for_member_list(host);
         }
+        self.draw_clock_at_start(host);
         let flipped = self.flip_bit(host);
         let error = match self.open(host) {
             Ok((process, endpoint)) if !self.servers[host].has_dead_disk() => {
@@ -225,6 +230,7 @@ impl World {
         self.end_use_of_disks(host, death);
         self.executor.drop_tasks_of(host);
         drop(process);
+        self.observe_clocks(host);
         // A dead disk explains any panic that the host has caught.
         panics::take_last();
         self.transports.end(self.now_us(), host, death == Death::Killed);
@@ -283,6 +289,7 @@ impl World {
         self.journal.note(host, format_args!("starts"));
         let peers = process.threads[0].host.borrow().root_peers().expect("it has just started");
         self.servers[host].process = Some(process);
+        self.observe_clocks(host);
         self.transports.start(self.now_us(), host, endpoint);
         self.update_peers(host, &peers);
         (0..self.setup.event_threads).for_each(|thread| self.schedule_step(host, thread));

@@ -41,7 +41,7 @@ const HOST_FAULTS: [Fault; 7] = [
 ];
 
 /// The other faults that this world injects.
-const OTHER_FAULTS: [Fault; 19] = [
+const OTHER_FAULTS: [Fault; 25] = [
     Fault::MessageLost,
     Fault::MessageDuplicated,
     Fault::MessageReordered,
@@ -61,6 +61,12 @@ const OTHER_FAULTS: [Fault; 19] = [
     Fault::ClockJumped,
     Fault::ClockDrifted,
     Fault::MemberRestarted,
+    Fault::PausedLong,
+    Fault::Suspended,
+    Fault::ClockWrong,
+    Fault::DialBlocked,
+    Fault::ClassCut,
+    Fault::LargeLost,
 ];
 
 /// What the drawn rates of a seed are divided by: those of [`HOST_FAULTS`], and the others. The

@@ -200,10 +200,14 @@ impl HostIo for SimIo<'_> {
 
     fn inspect_member(&mut self, place: Place, member: &dyn Any) {
         let (raft, applied) = match member.downcast_ref::<Member<Replica<ObservedRange>>>() {
-            Some(member) => (member.raft(), member.applied_state()),
+            Some(member) => {
+                self.world.check_command_time(place.group, self.host, member);
+                (member.raft(), member.applied_state())
+            }
             None => {
                 let root = member.downcast_ref::<Member<Replica<Directory>>>();
                 let root = root.expect("a member is of the root group or of a range");
+                self.world.check_command_time(place.group, self.host, root);
                 (root.raft(), root.applied_state())
             }
         };

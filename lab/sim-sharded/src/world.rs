@@ -19,6 +19,7 @@ use jangada_shards::{Client, Error};
 use jangada_sim::fault_injector::FaultInjector;
 use jangada_sim::runtime::Transports;
 use jangada_sim::runtime::network::{Network, Timing};
+use jangada_sim::world::cluster_time::TimeChecker;
 use jangada_sim::world::queue::Queue;
 use jangada_sim::{Bounds, Choices, FaultCounts};
 use tokio::sync::oneshot;
@@ -180,6 +181,9 @@ pub(crate) struct World {
     pub(crate) is_departing: bool,
     pub(crate) last_refusal: Option<Error>,
     pub(crate) checker: Checker,
+    pub(crate) time_checker: TimeChecker,
+    /// When the last fault that leaves a host half alive is over.
+    pub(crate) impaired_until_us: u64,
     pub(crate) journal: Journal,
     pub(crate) bounds: Bounds,
     /// What has happened to the one disk that may lose durable data in this run.
@@ -226,6 +230,8 @@ impl World {
             is_departing: false,
             last_refusal: None,
             checker: Checker::default(),
+            time_checker: TimeChecker::default(),
+            impaired_until_us: 0,
             journal: Journal::new(setup.keeps_lines),
             bounds: Bounds::default(),
             damage: None,

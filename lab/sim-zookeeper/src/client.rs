@@ -17,6 +17,9 @@ const BURST_MAX: u64 = 8;
 /// The number of unanswered requests at which a client stops sending bursts.
 const IN_FLIGHT_MAX: usize = 32;
 
+/// The shortest timeout with which a session is promised to survive the failure of one member.
+const LONG_TIMEOUT_MS: i32 = 10_000;
+
 /// The xid that marks a frame as the event of a watch.
 const EVENT_XID: i32 = -1;
 
@@ -32,7 +35,9 @@ pub(crate) struct Client {
     /// The ID of the client's session, or 0 while it has none.
     pub(crate) session: i64,
     password: Vec<u8>,
-    pub(crate) timeout_ms: i32,
+    timeout_ms: i32,
+    /// Whether it asks for [`LONG_TIMEOUT_MS`], and does all that it can to keep its session.
+    pub(crate) is_faithful: bool,
     last_zxid: i64,
     /// The nodes that the client watches, each with the version that it had when the watch was set.
     watches: BTreeMap<u64, i32>,
@@ -88,13 +93,18 @@ impl Client {
         self.connection.is_open
     }
 
+    pub(crate) fn timeout_us(&self) -> u64 {
+        1000 * u64::from(self.timeout_ms.unsigned_abs())
+    }
+
     /// Begins a connection, and returns its handshake.
     pub(crate) fn connect(&mut self, choices: &mut Choices) -> Bytes {
         let only_reads = choices.below(3) == 0;
         self.connection =
             Connection { is_resumed: self.session != 0, only_reads, ..Connection::default() };
         if self.session == 0 {
-            self.timeout_ms = *choices.pick(&[300, 900, 3000]);
+            let short_ms = *choices.pick(&[300, 900, 3000]);
+            self.timeout_ms = if self.is_faithful { LONG_TIMEOUT_MS } else { short_ms };
         }
         let mut frame = Vec::new();
         frame.put_i32(0);

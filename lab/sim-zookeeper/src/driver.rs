@@ -4,6 +4,10 @@
 //! In some runs, memory and space are *scarce*. A few replies then use up a member's memory for
 //! responses, which they keep until the next tick, and some proposals are refused for lack of
 //! space.
+//!
+//! In other runs, the members *follow their modes*, and send their clients away when they cannot
+//! serve. The first client is then *faithful*: it stays with its member for as long as that
+//! answers, and then tries the next. It must keep its session while a healthy majority lasts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,14 +25,17 @@ use jangada_listen::{Limiter, Limits, ResponseMemory, Share};
 use jangada_sim::clients::pending_requests::{PendingRequests, Response};
 use jangada_sim::invariants::Violation;
 use jangada_sim::run::scenario::Counts;
+use jangada_sim::world::Happened;
 use jangada_sim::world::timeline::Who;
-use jangada_sim::world::{DRIFT, Happened};
 use jangada_sim::{Clients, World};
-use jangada_zookeeper::service::{self, ConnectionId, Receipt, Refusal, Shared, TouchRound};
+use jangada_zookeeper::service::{
+    self, ConnectionId, Health, Receipt, Refusal, Shared, TouchRound,
+};
 use jangada_zookeeper::wire::Reader;
 
 use crate::Tree;
 use crate::client::{Acknowledged, Client};
+use crate::lifetimes::Lifetimes;
 
 /// How often the clients act and the leader checks for expired sessions, in microseconds.
 const TICK_US: u64 = 20_000;
@@ -54,6 +61,9 @@ const NO_SPACE_PARTS: u32 = 50_000;
 /// The memory for a member's clients if it is scarce. A quarter of it holds some ten replies.
 const SCARCE_MEMORY_BYTES: usize = 8 << 10;
 
+/// For how long after its start a member lets its clients wait for a leader.
+const STARTING_US: u64 = 2_000_000;
+
 /// The start of the driver's request numbers. The world numbers its own requests from 1, so the
 /// driver's begin far above those.
 const NUMBER_FIRST: u64 = 1 << 48;
@@ -63,6 +73,9 @@ struct Host {
     member: NodeId,
     service: Shared,
     limiter: Limiter,
+    started_us: u64,
+    /// Since when it is paused, if it is.
+    paused_us: Option<u64>,
     /// The round of touches in flight.
     round: Option<(RequestId, TouchRound)>,
     /// The earliest time at which this process sends the first tree again.
@@ -79,6 +92,10 @@ struct User {
     link: Option<Link>,
     /// The time until which the client does nothing, as if its process were paused.
     silent_until_us: u64,
+    /// The process of its last connection.
+    last_host: u64,
+    /// When it last had to wait for a process that was paused.
+    stranded_us: u64,
 }
 
 /// A client's connection to the service of one [`Host`].
@@ -117,11 +134,10 @@ pub(crate) struct Driver {
     users: Vec<User>,
     pending: PendingRequests<Token>,
     acknowledged: Acknowledged,
-    /// Until when each session's client may assume that the session exists, in simulated
-    /// microseconds.
-    believed_until_us: BTreeMap<i64, u64>,
-    /// The sessions that have ended on at least one member.
-    ended: BTreeSet<i64>,
+    lifetimes: Lifetimes,
+    /// The process that has made each leader call, and when.
+    calls: BTreeMap<Bytes, (u64, u64)>,
+    follows_modes: bool,
     has_linearizable_reads: bool,
     is_scarce: bool,
     is_finished: bool,
@@ -137,14 +153,17 @@ impl Driver {
             client: Client::new(number, is_scarce),
             link: None,
             silent_until_us: 0,
+            last_host: 0,
+            stranded_us: 0,
         };
         Driver {
             hosts: BTreeMap::new(),
             users: (0..clients).map(user).collect(),
             pending: PendingRequests::new(),
             acknowledged: Acknowledged::new(),
-            believed_until_us: BTreeMap::new(),
-            ended: BTreeSet::new(),
+            lifetimes: Lifetimes::default(),
+            calls: BTreeMap::new(),
+            follows_modes: false,
             has_linearizable_reads,
             is_scarce,
             is_finished: false,
@@ -152,6 +171,12 @@ impl Driver {
             number_last: NUMBER_FIRST,
             counts: Counts::new(),
         }
+    }
+
+    /// Lets the members follow their modes, and makes the first client faithful.
+    pub(crate) fn follow_modes(&mut self) {
+        self.follows_modes = true;
+        self.users.iter_mut().take(1).for_each(|user| user.client.is_faithful = true);
     }
 
     /// Handles one event of the world: the start or end of a process, a leader call or its
@@ -177,6 +202,8 @@ impl Driver {
                         } else {
                             Limits::least()
                         }),
+                        started_us: world.now_us(),
+                        paused_us: None,
                         round: None,
                         first_tree_due_us: 0,
                         leader: None,
@@ -237,7 +264,10 @@ impl Driver {
             }
             Token::Touches(_, call) => {
                 let term = leads_in(world, *member).filter(|_| has_succeeded);
-                let now = clock(world, *member);
+                let now = lease_time(world, *member);
+                if let Some((caller, sent_us)) = self.calls.remove(&call.bytes) {
+                    self.lifetimes.delayed(caller, world.now_us() - sent_us);
+                }
                 let response = term.map(|term| {
                     service.with(|service| service.accept_touches(&call.bytes, term, now))
                 });
@@ -260,12 +290,25 @@ impl Driver {
         world.set_timer(TICK_US, 0);
         for (&boot_id, host) in &mut self.hosts {
             if world.is_paused(host.member) {
+                // A suspended member cannot know how old its touches are.
+                let since_us = *host.paused_us.get_or_insert(world.now_us());
+                self.lifetimes.delayed(boot_id, world.now_us() - since_us);
                 continue;
             }
-            let member = host.member;
-            let term = leads_in(world, host.member);
-            let now = clock(world, host.member);
-            let leader = world.status(member).and_then(|status| status.soft_state.leader);
+            host.paused_us = None;
+            let Some(status) = world.status(host.member) else { continue };
+            let (member, leader) = (host.member, status.soft_state.leader);
+            if self.follows_modes {
+                let health = Health {
+                    can_serve: status.can_serve,
+                    knows_leader: leader.is_some(),
+                    is_starting: !status.can_serve
+                        && world.now_us() < host.started_us + STARTING_US,
+                    allows_read_only: false,
+                };
+                host.service.with(|service| service.set_mode(service.mode().next(health)));
+            }
+            let (term, now) = (leads_in(world, member), lease_time(world, member));
             if std::mem::replace(&mut host.leader, leader) != leader && leader.is_some() {
                 host.service.with(|service| service.leader_changed());
             }
@@ -301,8 +344,9 @@ impl Driver {
     fn act(&mut self, world: &mut World<Tree>, number: usize) {
         let now_us = world.now_us();
         let clients = self.users.len() as u64;
-        let User { client, link, silent_until_us } = &mut self.users[number];
-        let timeout_us = 1000 * u64::from(client.timeout_ms.unsigned_abs());
+        let User { client, link, silent_until_us, last_host, stranded_us } =
+            &mut self.users[number];
+        let timeout_us = client.timeout_us();
         link.iter_mut().for_each(|own| own.unsent = Bytes::new());
         if now_us < *silent_until_us && !self.is_finished {
             return;
@@ -310,7 +354,10 @@ impl Driver {
         let Some(own) = link else {
             let hosts: Vec<u64> = self.hosts.keys().copied().collect();
             if !self.is_finished && !hosts.is_empty() {
-                let host = *world.choices().pick(&hosts);
+                let next = *hosts.iter().find(|host| **host > *last_host).unwrap_or(&hosts[0]);
+                let host = if client.is_faithful { next } else { *world.choices().pick(&hosts) };
+                *last_host = host;
+                self.lifetimes.connecting(client.session);
                 let is_woken = Arc::<Flag>::default();
                 let entropy = [u128::from(world.choices().bits()).to_le_bytes(); 2];
                 let address = ([127, 0, 0, 1], 1).into();
@@ -338,14 +385,20 @@ impl Driver {
             return;
         };
         Arc::clone(&own.is_woken).wake();
-        let is_unanswered = now_us > own.heard_us + timeout_us * 2 / 3;
+        if self.hosts.get(&own.host).is_some_and(|host| host.paused_us.is_some()) {
+            *stranded_us = now_us;
+        }
+        // ZooKeeper's client divides its timeout among the servers while it connects.
+        let is_hasty = client.is_faithful && !client.is_open();
+        let is_unanswered = now_us > own.heard_us + timeout_us * if is_hasty { 1 } else { 2 } / 3;
+        let whim = |parts| if client.is_faithful { 0 } else { parts };
         if self.is_finished
             || is_unanswered
             || !self.hosts.contains_key(&own.host)
-            || world.choices().chance(MOVE_PARTS)
+            || world.choices().chance(whim(MOVE_PARTS))
         {
             self.disconnect(number);
-        } else if world.choices().chance(SILENCE_PARTS) {
+        } else if world.choices().chance(whim(SILENCE_PARTS)) {
             *silent_until_us = now_us + world.choices().below(2 * timeout_us);
             // A process that was paused may send before it looks at its clock.
             if world.choices().below(2) == 0 {
@@ -379,6 +432,7 @@ impl Driver {
             return Ok(());
         }
         let now = clock(world, *member);
+        let (was_open, has_input) = (client.is_open(), !link.input.is_empty());
         let (input, can_send) = (link.input.drain(..), link.unsent.is_empty());
         let step = service.with(|service| service.step(link.id, input, can_send, now));
         if self.is_scarce && !step.output.is_empty() {
@@ -416,6 +470,10 @@ impl Driver {
             link.input.extend(requests);
             link.heard_us = world.now_us();
         }
+        if client.is_open() && (has_input || !was_open) {
+            let served = world.served();
+            self.lifetimes.requested(client.session, link.host, client.timeout_us(), served);
+        }
         if step.is_closed {
             world.record(
                 Who::Member(*member),
@@ -423,18 +481,14 @@ impl Driver {
             );
             self.disconnect(number);
         } else if !step.output.is_empty() {
-            // The client relies on its session for two thirds of the timeout from now. Allow for
-            // drift, because the member's clock may be slow and the leader's fast.
-            let timeout_us = 1000 * u64::from(client.timeout_ms.unsigned_abs());
-            let until_us = world.now_us() + timeout_us * 2 / 3 - timeout_us * 2 * DRIFT / 1_000_000;
-            self.believed_until_us.insert(client.session, until_us);
+            self.lifetimes.answered(client.session, client.timeout_us(), world);
         }
         Ok(())
     }
 
     /// Sends the due touches of each running member that has no round in flight.
     fn send_touches(&mut self, world: &mut World<Tree>) {
-        for host in self.hosts.values_mut().filter(|host| host.round.is_none()) {
+        for (boot_id, host) in self.hosts.iter_mut().filter(|(_, host)| host.round.is_none()) {
             let now = clock(world, host.member);
             if !world.is_paused(host.member)
                 && let Ok(round) =
@@ -443,34 +497,37 @@ impl Driver {
                 self.number_last += 1;
                 let request_id = RequestId(self.number_last);
                 let bytes = round.call();
+                self.calls.entry(bytes.clone()).or_insert((*boot_id, world.now_us()));
                 host.round = Some((request_id, round));
                 world.submit(host.member, Event::CallLeader { request_id, bytes });
             }
         }
     }
 
-    /// Fails if a session has ended on any member while its client may still believe in it.
-    fn check_sessions(&mut self, now_us: u64) -> Result<(), Violation> {
+    /// Notes the sessions that have ended on any member, and checks that none did so too early.
+    fn check_sessions(&mut self, world: &World<Tree>) -> Result<(), Violation> {
+        let faithful = self.users.iter().find(|user| user.client.is_faithful);
+        let faithful = faithful.filter(|user| !self.lifetimes.has_ended(user.client.session));
         for Host { service, sessions, .. } in self.hosts.values_mut() {
             service.with(|service| {
-                self.ended
-                    .extend(sessions.iter().filter(|session| !service.has_session(**session)));
+                let ended = sessions.iter().filter(|session| !service.has_session(**session));
+                ended.for_each(|session| self.lifetimes.ended(*session));
                 sessions.retain(|session| service.has_session(*session));
                 let own = self.users.iter().map(|user| user.client.session);
                 sessions.extend(own.filter(|session| service.has_session(*session)));
             });
         }
-        self.believed_until_us.retain(|_, until_us| now_us < *until_us);
-        match self.believed_until_us.iter().find(|(session, _)| self.ended.contains(session)) {
-            None => Ok(()),
-            Some((session, until_us)) => Err(Violation {
-                invariant: "a session outlives its client's belief in it",
-                seen: format!(
-                    "{session:#x} has ended, but its client waits {} us more",
-                    until_us - now_us
-                ),
-            }),
+
+        if let Some(User { client, stranded_us, .. }) = faithful
+            && self.lifetimes.has_ended(client.session)
+            && client.timeout_us() < world.majority_lasted_us().min(world.now_us() - stranded_us)
+        {
+            return Err(Violation {
+                invariant: "a living client keeps its session while a healthy majority lasts",
+                seen: format!("{:#x} has ended; members:\n{}", client.session, world.describe()),
+            });
         }
+        self.lifetimes.check(world)
     }
 }
 
@@ -485,7 +542,7 @@ impl Clients<Tree> for Driver {
         }
         (0..self.users.len()).try_for_each(|number| self.step(world, number))?;
         self.send_touches(world);
-        self.check_sessions(world.now_us())
+        self.check_sessions(world)
     }
 
     /// Makes all clients vanish, after which all their sessions must expire.
@@ -517,6 +574,11 @@ impl Clients<Tree> for Driver {
 /// Returns the time on a member's own clock, which drifts.
 fn clock(world: &World<Tree>, member: NodeId) -> Duration {
     Duration::from_micros(world.own_clock_us(member))
+}
+
+/// Returns the time by which a leader ends sessions.
+fn lease_time(world: &World<Tree>, member: NodeId) -> Duration {
+    Duration::from_micros(world.status(member).map_or(0, |status| status.lease_time_us))
 }
 
 /// Returns the member's term, if the member leads and has applied an entry of that term.

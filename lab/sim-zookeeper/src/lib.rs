@@ -2,11 +2,12 @@
 //!
 //! The tree, the sessions, the pipelines, the watches and the countdown are the shipped code. This
 //! crate takes the place of the sockets and the tasks (`driver.rs`), and has clients that check
-//! what ZooKeeper promises them (`client.rs`). Its members also visit each other, and admit servers
-//! without data. The world `ensemble` has the founding and `reconfig`.
+//! what ZooKeeper promises them (`client.rs`, `lifetimes.rs`). Its members also visit each other,
+//! and admit servers without data. The world `ensemble` has the founding and `reconfig`.
 
 mod client;
 mod driver;
+mod lifetimes;
 
 use std::io;
 
@@ -27,6 +28,9 @@ const READ_MODE_LABEL: u64 = 0x7a6b_2072_6561_6473;
 /// The label of the stream that decides whether memory and space are scarce.
 const SCARCITY_LABEL: u64 = 0x7a6b_2073_6361_7263;
 
+/// The label of the stream that decides whether members send their clients away.
+const MODES_LABEL: u64 = 0x7a6b_206d_6f64_6573;
+
 /// The scenario `zookeeper`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ZooKeeperScenario;
@@ -46,6 +50,9 @@ impl Scenario for ZooKeeperScenario {
         let is_scarce = choices.apart(SCARCITY_LABEL).below(4) == 0;
         let clients = plan.clients.unwrap_or(CLIENTS);
         let mut driver = driver::Driver::new(clients, has_linearizable_reads, is_scarce);
+        if !is_scarce && choices.apart(MODES_LABEL).below(2) == 0 {
+            driver.follow_modes();
+        }
         let application = Tree { has_linearizable_reads };
         let world = WorldOptions { placement: None, ..plan.world() };
         let report = jangada_sim::run(application, world, choices, plan.duration_us, &mut driver)?;
@@ -53,8 +60,9 @@ impl Scenario for ZooKeeperScenario {
     }
 }
 
-/// The simulated application: a service that keeps its clients even when it has no leader. The
-/// leases alone must then keep a client from relying on an expired session.
+/// The simulated application. Unless its driver follows the modes, the service keeps its clients
+/// even when it has no leader. The leases alone must then keep a client from relying on an expired
+/// session.
 struct Tree {
     has_linearizable_reads: bool,
 }

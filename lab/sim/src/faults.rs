@@ -109,10 +109,22 @@ pub enum Fault {
     AlarmRaised,
     /// The operator writes many large values at once.
     BulkLoaded,
+    /// One process or all stand still for many election timeouts.
+    PausedLong,
+    /// One host or all are suspended for that long. Their monotonic clocks stand still too.
+    Suspended,
+    /// A process starts with a wall clock that is off by days.
+    ClockWrong,
+    /// A member cannot dial others, or be dialled by them. Connections the other way work.
+    DialBlocked,
+    /// One class of a member's connections is blocked. The other classes work.
+    ClassCut,
+    /// Large packets from or to a member are lost. Small ones pass.
+    LargeLost,
 }
 
 /// Every fault, in order.
-pub const FAULTS: [Fault; 48] = [
+pub const FAULTS: [Fault; 54] = [
     Fault::MessageLost,
     Fault::MessageDuplicated,
     Fault::MessageReordered,
@@ -161,6 +173,12 @@ pub const FAULTS: [Fault; 48] = [
     Fault::MachineSlow,
     Fault::AlarmRaised,
     Fault::BulkLoaded,
+    Fault::PausedLong,
+    Fault::Suspended,
+    Fault::ClockWrong,
+    Fault::DialBlocked,
+    Fault::ClassCut,
+    Fault::LargeLost,
 ];
 
 /// The operator's actions, as opposed to failures.
@@ -192,7 +210,7 @@ const NEEDS: [(Fault, Fault); 4] = [
 /// - message faults: per message
 /// - slow syncs: per sync
 /// - slow state machines: per batch or query; work on snapshots is slow more often
-/// - bit flips in the log: per start of a process
+/// - bit flips in the log, and wrong clocks: per start of a process
 /// - lost names and unreadable sectors: per name or sector that is not durable at a power failure
 /// - all others: per fault period, and per member if the fault affects a single one
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -265,6 +283,12 @@ impl Fault {
             Fault::MachineSlow => "machine-slow",
             Fault::AlarmRaised => "alarm-raised",
             Fault::BulkLoaded => "bulk-loaded",
+            Fault::PausedLong => "paused-long",
+            Fault::Suspended => "suspended",
+            Fault::ClockWrong => "clock-wrong",
+            Fault::DialBlocked => "dial-blocked",
+            Fault::ClassCut => "class-cut",
+            Fault::LargeLost => "large-lost",
         }
     }
 
@@ -326,6 +350,12 @@ impl Fault {
             Fault::MachineSlow => "a state machine on a worker takes seconds for a call",
             Fault::AlarmRaised => "the operator raises the alarm CORRUPT for some seconds",
             Fault::BulkLoaded => "the operator writes 128 values of 8 KiB at once",
+            Fault::PausedLong => "one process or all are paused for up to 12 seconds",
+            Fault::Suspended => "one host or all stand still, with their monotonic clocks",
+            Fault::ClockWrong => "a process starts with a wall clock off by up to 30 days",
+            Fault::DialBlocked => "a link between members can be dialled only one way",
+            Fault::ClassCut => "one class of a member's connections is blocked",
+            Fault::LargeLost => "large packets are lost, and small ones pass",
         }
     }
 
@@ -401,6 +431,9 @@ impl Fault {
             Fault::MembershipRequested => 60_000,
             Fault::MachineSlow => 500,
             Fault::AlarmRaised | Fault::BulkLoaded => 2_000,
+            Fault::PausedLong | Fault::Suspended => 4_000,
+            Fault::DialBlocked | Fault::ClassCut | Fault::LargeLost => 4_000,
+            Fault::ClockWrong => 400_000,
         }
     }
 }

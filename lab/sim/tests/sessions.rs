@@ -15,7 +15,8 @@ fn the_counter_is_exact_with_random_faults() {
         let mut choices = Choices::of_seed(seed);
         let rates = FaultRates::swarm(&mut choices, &FAULTS);
         let options = WorldOptions { rates, member: member_options(), ..WorldOptions::default() };
-        let mut clients = ExactlyOnceClients::new(6);
+        // Three clients seldom evict each other, so that only the time ends their sessions.
+        let mut clients = ExactlyOnceClients::new(if seed % 2 == 0 { 6 } else { 3 });
         let report = run(ExactlyOnce, options, choices, 10_000_000, &mut clients)
             .unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
         faults.add(&report.faults);

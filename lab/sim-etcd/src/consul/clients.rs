@@ -11,12 +11,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use jangada_sim::choices::Choices;
 use jangada_sim::invariants::Violation;
+use jangada_sim::world::timeliness::least_us;
 use serde_json::{Value, json};
 
 /// The TTL of the sessions. They last twice as long, which covers the drift of the members' clocks.
 pub(super) const SESSION_TTL: Duration = Duration::from_secs(1);
 
 const LOCKS: u64 = 2;
+
+/// The lock-delays of the sessions, in milliseconds.
+const LOCK_DELAYS_MS: [u64; 4] = [0, 0, 100, 1_000];
 
 /// The folders that change. Each has a writer, a watcher of one key, and two of the whole folder,
 /// whose equal queries share their answers.
@@ -60,11 +64,14 @@ impl Response {
 /// What all clients know together.
 pub(super) struct Shared {
     pub(super) now_us: u64,
+    pub(super) renewable_us: u64,
     pub(super) choices: Choices,
     pub(super) is_finished: bool,
     pub(super) violation: Option<Violation>,
-    /// For each lock, the sessions that may rely on holding it, and until when.
+    /// For each lock, the sessions that may rely on holding it, and until which renewable time.
     claims: BTreeMap<String, BTreeMap<String, u64>>,
+    /// For each lock, the earliest end of its last lock-delay.
+    delays: BTreeMap<String, u64>,
     /// The session of each acquisition, by its key's `CreateIndex` and `LockIndex`.
     acquisitions: BTreeMap<(String, u64, u64), String>,
     /// For each watcher, its folder and the index of its last response.
@@ -75,6 +82,8 @@ impl Default for Shared {
     fn default() -> Shared {
         Shared {
             now_us: 0,
+            renewable_us: 0,
+            delays: BTreeMap::new(),
             choices: Choices::of_seed(0),
             is_finished: false,
             violation: None,
@@ -90,10 +99,27 @@ impl Shared {
     fn claim(&mut self, key: &str, session: &str, until_us: u64) {
         let claims = self.claims.entry(key.to_owned()).or_default();
         claims.insert(session.to_owned(), until_us);
-        claims.retain(|_, until_us| self.now_us < *until_us);
+        claims.retain(|_, until_us| self.renewable_us < *until_us);
         if claims.len() > 1 {
             let seen = format!("{key} is held by {claims:?}");
             self.violation = Some(Violation { invariant: "a lock has one holder", seen });
+        }
+    }
+
+    /// Records that a session is about to be destroyed, which starts the lock-delay if it is still
+    /// certain to hold `key`.
+    fn delay(&mut self, key: &str, session: &str, delay_ms: u64) {
+        let claim = self.claims.get(key).and_then(|claims| claims.get(session));
+        if claim.is_some_and(|until_us| self.renewable_us < *until_us) {
+            self.delays.insert(key.to_owned(), self.now_us + least_us(1000 * delay_ms));
+        }
+    }
+
+    /// `delayed_until_us` is what `delays` had for the lock when the request was sent.
+    fn check_delay(&mut self, key: &str, delayed_until_us: Option<u64>) {
+        if let Some(until_us) = delayed_until_us.filter(|until_us| self.now_us < *until_us) {
+            let seen = format!("{key} is acquired {} us too early", until_us - self.now_us);
+            self.violation = Some(Violation { invariant: "a lock-delay never ends early", seen });
         }
     }
 
@@ -168,7 +194,7 @@ impl Io {
 
     /// Until when a session is certain to last, if a request that is sent now creates or renews it.
     fn session_end_us(&self) -> u64 {
-        self.shared.borrow().now_us + SESSION_TTL.as_micros() as u64
+        self.shared.borrow().renewable_us + SESSION_TTL.as_micros() as u64
     }
 }
 
@@ -215,9 +241,10 @@ async fn take_locks(io: Io) {
 /// client gives up its session, as if it had crashed, because that request may still take effect.
 async fn use_session(io: &Io) -> Option<()> {
     let mut until_us = io.session_end_us();
+    let delay_ms = *io.shared.borrow_mut().choices.pick(&LOCK_DELAYS_MS);
     let definition = json!({
         "TTL": format!("{SESSION_TTL:?}"),
-        "LockDelay": format!("{}ms", 100 * io.below(2)),
+        "LockDelay": format!("{delay_ms}ms"),
         "Behavior": if io.below(4) == 0 { "delete" } else { "release" },
     });
     let id = io.put("session/create", definition).await?.body["ID"].as_str()?.to_owned();
@@ -234,8 +261,10 @@ async fn use_session(io: &Io) -> Option<()> {
             }
             2..=10 => {
                 let lock = json!([{"KV": {"Verb": "lock", "Key": key, "Session": id}}]);
+                let delayed_until_us = io.shared.borrow().delays.get(&key).copied();
                 let response = io.put("txn", lock).await?;
                 if response.status == 200 {
+                    io.shared.borrow_mut().check_delay(&key, delayed_until_us);
                     io.shared.borrow_mut().acquire(&key, &id, &response.body["Results"][0]["KV"]);
                     holds = true;
                 }
@@ -250,6 +279,7 @@ async fn use_session(io: &Io) -> Option<()> {
         }
         claim(if holds { until_us } else { 0 });
     }
+    io.shared.borrow_mut().delay(&key, &id, delay_ms);
     claim(0);
     io.put(&format!("session/destroy/{id}"), Value::Null).await.map(drop)
 }

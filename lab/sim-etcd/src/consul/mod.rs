@@ -4,10 +4,12 @@
 //! shipped task that ends sessions. [`HealthClients`] adds agents, probes and DNS.
 //!
 //! Invariants:
-//! 1. No two sessions hold a key at once, and no two get the same `LockIndex` of it.
+//! 1. No two sessions hold a key at once, and no two get the same `LockIndex` of it. A session
+//!    relies on its lock for its TTL, not counting the time in which it could not be renewed.
 //! 2. A blocking query ends soon after its member has applied a change that its client lacks.
 //! 3. Once the clients stop renewing, all sessions end.
 //! 4. The index of a linearizable query never falls.
+//! 5. After a session has ended, its locks stay free for its whole lock-delay.
 
 mod clients;
 mod fronts;
@@ -115,6 +117,7 @@ impl ConsulClients {
         response: Option<Response>,
     ) {
         self.shared.borrow_mut().now_us = world.now_us();
+        self.shared.borrow_mut().renewable_us = world.renewable_us();
         let Client { io, program } = &mut self.clients[client];
         io.deliver(response);
         let mut task = Context::from_waker(Waker::noop());

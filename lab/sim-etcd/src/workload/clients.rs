@@ -685,6 +685,7 @@ impl Clients<StoreApplication> for Workload {
     }
 
     fn turn(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
+        self.lease_clients.begin_turn(world);
         self.apply_new_commands(world)?;
         if self.finished {
             self.expected_members = world.expected_members();
@@ -734,7 +735,7 @@ impl Clients<StoreApplication> for Workload {
         for (proposal_id, caller) in self.service.take_callers() {
             self.oracle.check_caller(proposal_id, caller)?;
         }
-        self.lease_clients.check_expiry(world, &self.service)?;
+        self.lease_clients.check_expiry(world.now_us(), &mut self.service)?;
         if let Some(wake_us) = wake_us
             && (self.wakes_at_us == 0 || wake_us < self.wakes_at_us)
         {

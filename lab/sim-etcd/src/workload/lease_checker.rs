@@ -3,18 +3,19 @@
 //! A client may rely on the remaining time in a response, counted from its request. Times are
 //! simulated times. The checks allow for the drift of the lessor's clock.
 //!
-//! 1. A lease does not expire before the time promised by a grant, a renewal or a query.
+//! 1. A lease does not expire before the time promised by a grant, a renewal or a query. Time
+//!    in which it could not be renewed does not count.
 //! 2. Only an existing lease can be renewed, and it then has its granted TTL.
 //! 3. The remaining time in a response is no less than what was promised before.
-//! 4. Once faults stop, a lease expires within its TTL plus an election timeout plus two seconds.
-//!    This time starts when a member leads, or at the last renewal.
+//! 4. While one leader serves, a lease expires at most two seconds after its TTL. That starts at
+//!    the last renewal, or an election timeout after the leader's election.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use jangada_raft::Index;
 use jangada_sim::invariants::Violation;
-use jangada_sim::world::DRIFT;
+use jangada_sim::world::timeliness::{self, Served, most_us};
 
 /// The name of invariant 1 in reports.
 const EARLY: &str = "leases never end early";
@@ -42,6 +43,10 @@ struct Lifetime {
     ended: Option<End>,
     /// The latest time until which a client may rely on the lease.
     promised_us: u64,
+    /// The same in renewable time.
+    renewable_until_us: u64,
+    /// When a renewal last reached a lessor, or else the grant.
+    touched: Served,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,19 +82,14 @@ pub struct Span {
 #[derive(Clone, Debug, Default)]
 pub struct LeaseChecker {
     lifetimes: BTreeMap<i64, Vec<Lifetime>>,
+    /// The time so far in which no lease could be renewed.
+    outage_us: u64,
+    served: Served,
 }
 
 /// The simulated time in which the fastest clock counts `seconds`.
 fn least_us(seconds: i64) -> u64 {
-    let counted = u128::try_from(seconds).unwrap_or_default() * u128::from(SECOND_US);
-    let passed = counted * u128::from(SECOND_US) / u128::from(SECOND_US + DRIFT);
-    u64::try_from(passed).unwrap_or(u64::MAX)
-}
-
-/// The simulated time in which the slowest clock counts `counted_us`.
-fn most_us(counted_us: u64) -> u64 {
-    let passed = u128::from(counted_us) * u128::from(SECOND_US) / u128::from(SECOND_US - DRIFT);
-    u64::try_from(passed).unwrap_or(u64::MAX)
+    timeliness::least_us(u64::try_from(seconds).unwrap_or_default().saturating_mul(SECOND_US))
 }
 
 fn violated(invariant: &'static str, seen: String) -> Violation {
@@ -114,10 +114,30 @@ impl Lifetime {
 }
 
 impl LeaseChecker {
+    /// Sets the world's clocks: by how much the renewable time is behind, and the served time.
+    pub fn set_clocks(&mut self, outage_us: u64, served: Served) {
+        (self.outage_us, self.served) = (outage_us, served);
+    }
+
+    /// Records that a renewal has reached a lessor, whatever becomes of its response.
+    pub fn touched(&mut self, id: i64) {
+        if let Some(lifetime) = self.lifetimes.get_mut(&id).and_then(|all| all.last_mut()) {
+            lifetime.touched = self.served;
+        }
+    }
+
     /// Records a grant.
     pub fn granted(&mut self, id: i64, granted: Index, ttl: i64, now_us: u64) {
         let promised_us = now_us.saturating_add(least_us(ttl));
-        let lifetime = Lifetime { granted, ttl, begun_us: now_us, ended: None, promised_us };
+        let lifetime = Lifetime {
+            granted,
+            ttl,
+            begun_us: now_us,
+            ended: None,
+            promised_us,
+            renewable_until_us: promised_us - self.outage_us,
+            touched: self.served,
+        };
         self.lifetimes.entry(id).or_default().push(lifetime);
     }
 
@@ -129,9 +149,10 @@ impl LeaseChecker {
         let lifetime = self.lifetimes.get_mut(&id).and_then(|lifetimes| lifetimes.last_mut());
         let lifetime = lifetime.expect("the model ends what was granted");
         lifetime.ended = Some(End { at_us: now_us, expired });
-        if expired && now_us < lifetime.promised_us {
-            let (granted, ttl, early_us) =
-                (lifetime.granted, lifetime.ttl, lifetime.promised_us - now_us);
+        let until_us =
+            lifetime.promised_us.max(lifetime.renewable_until_us.saturating_add(self.outage_us));
+        if expired && now_us < until_us {
+            let (granted, ttl, early_us) = (lifetime.granted, lifetime.ttl, until_us - now_us);
             return Err(violated(
                 EARLY,
                 format!(
@@ -216,6 +237,8 @@ impl LeaseChecker {
             )),
             [lifetime] => {
                 lifetime.promised_us = lifetime.promised_us.max(until_us);
+                lifetime.renewable_until_us =
+                    lifetime.renewable_until_us.max(until_us.saturating_sub(self.outage_us));
                 Ok(())
             }
             // The response may refer to any of several leases with this ID.
@@ -231,27 +254,23 @@ impl LeaseChecker {
         Err(violated(FENCED, format!("lease {id} is reported as gone: {span:?}, {lifetime:?}")))
     }
 
-    /// Checks the calm phase. Since `since_us` there have been no faults and no renewals, and a
-    /// member leads.
+    /// Checks that no lease is overdue.
     ///
     /// # Errors
     /// Invariant 4.
-    pub fn calm(&self, since_us: u64, now_us: u64) -> Result<(), Violation> {
+    pub fn check_overdue(&self) -> Result<(), Violation> {
         for (id, lifetimes) in &self.lifetimes {
             let Some(lifetime) = lifetimes.last().filter(|lifetime| lifetime.ended.is_none())
             else {
                 continue;
             };
             let ttl_us = u64::try_from(lifetime.ttl).unwrap_or_default().saturating_mul(SECOND_US);
-            let counted_us = most_us(ttl_us.saturating_add(ELECTION_TIMEOUT_US));
-            let last_us = since_us.max(lifetime.begun_us).saturating_add(counted_us);
-            if last_us.saturating_add(SLACK_US) < now_us {
-                return Err(violated(
-                    LATE,
-                    format!(
-                        "lease {id} is there at {now_us} us, calm since {since_us}: {lifetime:?}"
-                    ),
-                ));
+            let is_new_leader = self.served.term != lifetime.touched.term;
+            let extension_us = if is_new_leader { ELECTION_TIMEOUT_US } else { 0 };
+            let counted_us = most_us(ttl_us.saturating_add(extension_us));
+            if counted_us.saturating_add(SLACK_US) < self.served.since(lifetime.touched) {
+                let seen = format!("lease {id} is there at {:?}: {lifetime:?}", self.served);
+                return Err(violated(LATE, seen));
             }
         }
         Ok(())
@@ -294,6 +313,14 @@ mod tests {
     }
 
     #[test]
+    fn an_outage_does_not_count_against_a_lease() {
+        let mut checker = checker_of_one_lease();
+        checker.set_clocks(25_000_000, Served::default());
+        assert_eq!(broken(checker.clone().ended(ID, true, 27_904_760)), EARLY);
+        assert_eq!(checker.ended(ID, true, 27_904_761), Ok(()));
+    }
+
+    #[test]
     fn a_renewal_guarantees_the_ttl_from_the_time_of_the_request() {
         let mut checker = checker_of_one_lease();
         checker.renewed(ID, 2, span(2_000_000, 2_800_000)).expect("it is there");
@@ -333,11 +360,17 @@ mod tests {
     fn leases_without_renewals_expire() {
         let mut checker = checker_of_one_lease();
         assert!(!checker.are_gone(2) && checker.are_gone(1));
-        let last_us = 1_500_000 + most_us(3_000_000) + SLACK_US;
-        assert_eq!(checker.calm(1_500_000, last_us), Ok(()));
-        assert_eq!(broken(checker.calm(1_500_000, last_us + 1)), LATE);
+        let at = |checker: &mut LeaseChecker, us| {
+            checker.set_clocks(0, Served { us, ..Served::default() });
+            checker.check_overdue()
+        };
+        assert_eq!(at(&mut checker, 1_500_000), Ok(()));
+        checker.touched(ID);
+        let last_us = 1_500_000 + most_us(2_000_000) + SLACK_US;
+        assert_eq!(at(&mut checker, last_us), Ok(()));
+        assert_eq!(broken(at(&mut checker, last_us + 1)), LATE);
         checker.ended(ID, true, last_us).expect("it is over");
-        assert_eq!(checker.calm(1_500_000, u64::MAX), Ok(()));
+        assert_eq!(at(&mut checker, u64::MAX), Ok(()));
         assert!(checker.are_gone(2));
     }
 }

@@ -8,7 +8,7 @@ use jangada_etcd::errors::ApiError;
 use jangada_etcd::methods::Method;
 use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_kv::LeaseCommand;
-use jangada_raft::{Index, NodeId, RoleKind};
+use jangada_raft::{Index, NodeId};
 use jangada_sim::choices::Choices;
 use jangada_sim::invariants::Violation;
 use jangada_sim::world::World;
@@ -83,40 +83,8 @@ pub struct LeaseClients {
     asked: BTreeMap<CallId, SentRequest>,
     checker: LeaseChecker,
     counts: BTreeMap<&'static str, u64>,
-    finished_us: Option<u64>,
+    is_finished: bool,
     checked_us: u64,
-    progress: Progress,
-}
-
-/// A leader that has applied an entry of its own term.
-#[derive(Clone, Copy, Debug)]
-struct Leader {
-    id: NodeId,
-    term: u64,
-    applied: Index,
-    last: Index,
-}
-
-/// Tells since when the cluster has been able to end leases.
-#[derive(Debug, Default)]
-struct Progress {
-    /// The leader at the last check.
-    leader: Option<Leader>,
-    since_us: u64,
-}
-
-impl Progress {
-    /// Returns since when this leader has led and has committed what it appends. One whose majority
-    /// first needs a snapshot commits nothing meanwhile.
-    fn observe(&mut self, leader: Option<Leader>, now_us: u64) -> Option<u64> {
-        let before = std::mem::replace(&mut self.leader, leader);
-        let Leader { id, term, applied, last } = leader?;
-        let before = before.filter(|before| (before.id, before.term) == (id, term));
-        if before.is_none_or(|before| before.applied == applied && applied < last) {
-            self.since_us = now_us;
-        }
-        Some(self.since_us)
-    }
 }
 
 impl Default for LeaseClients {
@@ -128,9 +96,8 @@ impl Default for LeaseClients {
             asked: BTreeMap::new(),
             checker: LeaseChecker::default(),
             counts: BTreeMap::new(),
-            finished_us: None,
+            is_finished: false,
             checked_us: 0,
-            progress: Progress::default(),
         }
     }
 }
@@ -223,7 +190,7 @@ impl LeaseClients {
 
     /// Ends all keep-alives.
     pub fn finish(&mut self, service: &mut Service) {
-        self.finished_us = Some(0);
+        self.is_finished = true;
         for lease_client in &mut self.lease_clients {
             if let Some((id, _)) = lease_client.call.take() {
                 service.close(id);
@@ -276,7 +243,7 @@ impl LeaseClients {
         calls: &mut u64,
         at: usize,
     ) {
-        if self.finished_us.is_some() {
+        if self.is_finished {
             return;
         }
         let members = world.members();
@@ -532,61 +499,27 @@ impl LeaseClients {
         }
     }
 
-    /// Checks during the calm phase that leases without keep-alives expire.
+    /// Reads the world's clocks. Call this first in each turn.
+    pub fn begin_turn(&mut self, world: &World<StoreApplication>) {
+        self.checker.set_clocks(world.now_us() - world.renewable_us(), world.served());
+    }
+
+    /// Checks that leases without keep-alives expire on time.
     ///
     /// # Errors
     /// If a lease does not.
-    pub fn check_expiry(
-        &mut self,
-        world: &World<StoreApplication>,
-        service: &Service,
-    ) -> Result<(), Violation> {
-        let Some(finished_us) = &mut self.finished_us else { return Ok(()) };
-        let now_us = world.now_us();
-        if *finished_us == 0 {
-            *finished_us = now_us;
-        }
+    pub fn check_expiry(&mut self, now_us: u64, service: &mut Service) -> Result<(), Violation> {
+        service.take_renewals().into_iter().for_each(|id| self.checker.touched(id));
         if now_us < self.checked_us + EXPIRY_CHECK_US {
             return Ok(());
         }
         self.checked_us = now_us;
-        let finished_us = *finished_us;
-        let leader = world.expected_members().into_iter().find_map(|member| {
-            let status = world.status(member)?;
-            let (soft_state, applied) = (status.soft_state, status.applied_state.applied);
-            let leads = soft_state.role == RoleKind::Leader
-                && applied.term == soft_state.term
-                && status.quarantine.is_none();
-            let term = soft_state.term.0;
-            leads.then_some(Leader { id: member, term, applied: applied.index, last: status.last })
-        });
-        let Some(commits_since_us) = self.progress.observe(leader, now_us) else { return Ok(()) };
-        let since_us = finished_us.max(commits_since_us).max(service.lessor_responded_us());
-        self.checker.calm(since_us, now_us)
+        self.checker.check_overdue()
     }
 
     /// Whether no query is pending, and all leases with short TTLs are gone.
     #[must_use]
     pub fn are_done(&self) -> bool {
         self.asked.is_empty() && self.checker.are_gone(AWAITED_TTL_MAX)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn leases_must_end_only_while_one_leader_commits() {
-        let leader = |term, applied, last| {
-            Some(Leader { id: NodeId(1), term, applied: Index(applied), last: Index(last) })
-        };
-        let mut progress = Progress::default();
-        assert_eq!(progress.observe(None, 10), None);
-        assert_eq!(progress.observe(leader(2, 5, 5), 20), Some(20));
-        assert_eq!(progress.observe(leader(2, 5, 5), 30), Some(20), "it has nothing to commit");
-        assert_eq!(progress.observe(leader(2, 5, 7), 40), Some(40), "it waits for its majority");
-        assert_eq!(progress.observe(leader(2, 6, 7), 50), Some(40));
-        assert_eq!(progress.observe(leader(3, 8, 8), 60), Some(60));
     }
 }

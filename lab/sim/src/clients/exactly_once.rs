@@ -1,18 +1,21 @@
 //! Clients of [`ExactlyOnce`]. Each has several commands in flight, repeats those without a reply,
 //! and sometimes sends them twice or through different members, so that they overtake each other.
+//!
+//! They also check that a session ends neither early nor more than [`LATE_US_MAX`] late.
 
 use std::collections::BTreeMap;
 
 use jangada::SessionId;
 use jangada::replica::{SessionCommand, SessionRefusal, SessionReply};
 use jangada_entry::HEADER_BYTES;
-use jangada_raft::NodeId;
+use jangada_raft::{NodeId, Term};
 
 use crate::application::exactly_once::{ExactlyOnce, LIMITS};
 use crate::clients::Clients;
 use crate::clients::pending_requests::{PendingRequests, Response};
 use crate::invariants::Violation;
 use crate::world::World;
+use crate::world::timeliness::{Served, least_us, most_us};
 
 /// Delay between the last reply and the client's next commands, in microseconds.
 const THINK_US: (u64, u64) = (0, 80_000);
@@ -20,9 +23,16 @@ const THINK_US: (u64, u64) = (0, 80_000);
 /// Delay before a client repeats its requests, in microseconds.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
+const TIMEOUT_US: u64 = LIMITS.timeout.as_micros() as u64;
+
 /// A pause during which the client's session may expire.
-const NAP_US: (u64, u64) =
-    (LIMITS.timeout.as_micros() as u64 / 2, LIMITS.timeout.as_micros() as u64 * 2);
+const NAP_US: (u64, u64) = (TIMEOUT_US / 2, TIMEOUT_US * 3);
+
+/// How late an idle session may end while one leader lasts.
+const LATE_US_MAX: u64 = 2_000_000;
+
+/// For how long a request whose outcome is in doubt may still be applied.
+const DOUBT_US: u64 = 10_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Request {
@@ -43,6 +53,20 @@ struct Client {
     round: u64,
     /// The attempts of this round that have not ended.
     in_flight: u64,
+    /// When the last attempt that is known to have used the session was sent.
+    used: Moment,
+    /// The attempts that may yet use the session, and the served time when the last one ended.
+    unsettled: u64,
+    idle_since: Served,
+    /// The term in which the session has been idle for so long that it must have ended.
+    ended_in: Option<Term>,
+}
+
+/// The simulated and the renewable time, in microseconds.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+struct Moment {
+    now_us: u64,
+    renewable_us: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +74,7 @@ struct Attempt {
     client: usize,
     round: u64,
     request: Request,
+    sent: Moment,
 }
 
 /// What the clients know of a number that they have proposed.
@@ -70,6 +95,10 @@ pub struct ExactlyOnceClients {
     pending: PendingRequests<Attempt>,
     /// Every number so far. They count up from 0.
     proposed: Vec<Proposed>,
+    /// Opening a session may evict another. These are the openings in flight, and the time until
+    /// which the others may have been applied.
+    openings: u64,
+    opened_until_us: u64,
     expired: u64,
     ahead: u64,
     is_finished: bool,
@@ -83,6 +112,8 @@ impl ExactlyOnceClients {
             clients: vec![Client::default(); clients as usize],
             pending: PendingRequests::new(),
             proposed: Vec::new(),
+            openings: 0,
+            opened_until_us: 0,
             expired: 0,
             ahead: 0,
             is_finished: false,
@@ -119,6 +150,7 @@ impl ExactlyOnceClients {
         if !self.is_finished {
             self.add_commands(world, client);
         }
+        self.clients[client].note_idleness(world.served());
         let Client { session, unanswered, .. } = &self.clients[client];
         let requests = match *session {
             None => vec![Request::Open],
@@ -180,10 +212,15 @@ impl ExactlyOnceClients {
         // The world builds the entry itself, so only the payload is needed here.
         let Some(proposal_id) = world.propose(to, &entry[HEADER_BYTES..], 1) else { return };
         let round = self.clients[client].round;
-        self.pending.proposed(proposal_id, Attempt { client, round, request });
+        let sent = Moment { now_us: world.now_us(), renewable_us: world.renewable_us() };
+        self.pending.proposed(proposal_id, Attempt { client, round, request, sent });
         self.clients[client].in_flight += 1;
-        if let Request::Add { number, .. } = request {
-            self.proposed[number as usize].unrefused += 1;
+        match request {
+            Request::Open => self.openings += 1,
+            Request::Add { number, .. } => {
+                self.proposed[number as usize].unrefused += 1;
+                self.clients[client].unsettled += 1;
+            }
         }
     }
 
@@ -205,14 +242,23 @@ impl ExactlyOnceClients {
                 return Ok(());
             }
             Response::Replied(attempt, reply) => {
+                self.check_lifetime(world, attempt, &reply)?;
+                self.settle(world, attempt);
                 self.replied(attempt, &reply)?;
                 attempt
             }
             Response::Refused(attempt) => {
+                self.settle(world, attempt);
                 self.refused(attempt.request);
                 attempt
             }
-            Response::Doubtful(attempt) => attempt,
+            Response::Doubtful(attempt) => {
+                if attempt.request == Request::Open {
+                    self.openings -= 1;
+                    self.opened_until_us = world.now_us() + DOUBT_US;
+                }
+                attempt
+            }
             Response::ReadReady(..) | Response::ReadFailed(_) => return Ok(()),
         };
         let client = &mut self.clients[attempt.client];
@@ -233,6 +279,55 @@ impl ExactlyOnceClients {
         Ok(())
     }
 
+    /// Records that an attempt has no further effect.
+    fn settle(&mut self, world: &World<ExactlyOnce>, attempt: Attempt) {
+        let client = &mut self.clients[attempt.client];
+        client.idle_since = world.served();
+        match attempt.request {
+            Request::Open => {
+                self.openings -= 1;
+                self.opened_until_us = self.opened_until_us.max(world.now_us());
+            }
+            Request::Add { session, .. } if client.session == Some(session) => {
+                client.unsettled -= 1;
+            }
+            Request::Add { .. } => {}
+        }
+    }
+
+    /// Fails if a reply shows that the client's session has ended early, or that it ends late.
+    fn check_lifetime(
+        &mut self,
+        world: &World<ExactlyOnce>,
+        attempt: Attempt,
+        reply: &SessionReply<u64>,
+    ) -> Result<(), Violation> {
+        let client = &mut self.clients[attempt.client];
+        let Request::Add { session, .. } = attempt.request else { return Ok(()) };
+        if client.session != Some(session) {
+            return Ok(());
+        }
+        let idle_us = world.renewable_us() - client.used.renewable_us;
+        let may_be_evicted = self.openings > 0 || client.used.now_us <= self.opened_until_us;
+        let invariant = match reply {
+            SessionReply::Applied(_) if client.ended_in == Some(world.served().term) => {
+                "an idle session ends on time"
+            }
+            SessionReply::Applied(_) => {
+                (client.used, client.ended_in) = (client.used.max(attempt.sent), None);
+                return Ok(());
+            }
+            SessionReply::Refused(SessionRefusal::Unknown)
+                if !may_be_evicted && idle_us < least_us(TIMEOUT_US) =>
+            {
+                "a session never ends early"
+            }
+            _ => return Ok(()),
+        };
+        let seen = format!("{session:?} gets {reply:?}, {idle_us} us after its last use");
+        Err(Violation { invariant, seen })
+    }
+
     fn refused(&mut self, request: Request) {
         if let Request::Add { number, .. } = request {
             self.proposed[number as usize].unrefused -= 1;
@@ -245,7 +340,7 @@ impl ExactlyOnceClients {
         match (attempt.request, reply) {
             (Request::Open, SessionReply::Opened(session)) => {
                 if attempt.round == client.round {
-                    client.session = Some(*session);
+                    (client.session, client.used) = (Some(*session), attempt.sent);
                 }
             }
             (Request::Add { session, serial, number }, SessionReply::Applied(place)) => {
@@ -319,6 +414,13 @@ impl ExactlyOnceClients {
 }
 
 impl Client {
+    fn note_idleness(&mut self, served: Served) {
+        let is_overdue = served.since(self.idle_since) > most_us(TIMEOUT_US) + LATE_US_MAX;
+        if self.session.is_some() && self.unsettled == 0 && is_overdue {
+            self.ended_in = Some(served.term);
+        }
+    }
+
     fn answered_up_to(&self) -> u64 {
         self.unanswered.first_key_value().map_or(self.serial_last, |(serial, _)| serial - 1)
     }

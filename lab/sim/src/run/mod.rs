@@ -93,7 +93,9 @@ fn seen(invariant: &'static str, seen: String) -> Violation {
     Violation { invariant, seen }
 }
 
-/// Runs a world with faults for a while, then without faults until it has settled.
+/// Runs a world with faults for a while, then without faults until it has settled. The faults go on
+/// beyond `duration_us` until one that leaves a member [half alive](crate::world::half_alive) is
+/// over.
 ///
 /// # Errors
 /// The first violation. A panic of the code under test counts as one.
@@ -150,6 +152,10 @@ fn drive<A: Application>(
 ) -> Result<Rest, Violation> {
     clients.begin(world);
     while !clients.have_enough() && world.advance(duration_us)? {
+        clients.turn(world)?;
+    }
+    let over_us = world.close_impairments();
+    while duration_us < over_us && !clients.have_enough() && world.advance(over_us)? {
         clients.turn(world)?;
     }
     world.stop_faults();

@@ -6,6 +6,7 @@
 //! 3. A lost message ends its connection, so no later one arrives on it.
 //! 4. Faults also repeat and reorder whole messages, which no stream would. That stands for what a
 //!    new connection can do, and strikes only messages whose receiver must tolerate it.
+//! 5. A [`Blockage`] holds back only some packets, as a partition does. Those behind them wait.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,7 +18,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use jangada_net::host_port;
+use jangada_net::{ConnectionClass, host_port};
 use jangada_raft::NodeId;
 
 use super::executor::{self, between, inject, now_us, pick, sleep, sleep_between};
@@ -27,6 +28,9 @@ use crate::faults::{Fault, FaultCounts};
 
 /// The delay of a late message.
 const DELAY_LONG_US: (u64, u64) = (5_000, 400_000);
+
+/// The largest packet that passes a [`Blockage::Large`], in bytes.
+const SMALL_BYTES_MAX: usize = 1_400;
 
 /// The delays of a network in microseconds. Pairs give the lowest and the highest value.
 #[derive(Clone, Copy, Debug)]
@@ -77,6 +81,17 @@ pub enum Service {
     Visit,
 }
 
+/// What a link from one machine to another fails to carry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Blockage {
+    /// The connections that the first machine dials, as behind a firewall with a missing rule.
+    Dial,
+    /// Those of them that have this class.
+    Class(ConnectionClass),
+    /// The large packets that it sends, as with a wrong MTU.
+    Large,
+}
+
 /// Whether a message may arrive twice, or before an earlier one (rule 4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Repeat {
@@ -116,6 +131,8 @@ pub struct Network {
     /// The links that a partition blocks, from sender to receiver.
     cut: RefCell<BTreeSet<(NodeId, NodeId)>>,
     slow: RefCell<BTreeMap<(NodeId, NodeId), Slow>>,
+    /// The links that are blocked in part, and until when.
+    blocked: RefCell<BTreeMap<(NodeId, NodeId), (Blockage, u64)>>,
     /// The machines without power.
     off: RefCell<BTreeSet<NodeId>>,
     pipes: RefCell<Vec<Weak<Pipe>>>,
@@ -161,6 +178,8 @@ struct Pipe {
     timer_us: Cell<u64>,
     /// When the connection ends, while the first packet is held back.
     give_up_us: Cell<Option<u64>>,
+    /// The class of a connection between members.
+    class: Cell<Option<ConnectionClass>>,
 }
 
 /// One end of a connection. Dropping it closes the connection.
@@ -169,6 +188,8 @@ pub struct Socket {
     network: Rc<Network>,
     here: NodeId,
     there: NodeId,
+    /// The machine that has dialled, and the other one.
+    dialled: (NodeId, NodeId),
     outgoing: Rc<Pipe>,
     incoming: Rc<Pipe>,
 }
@@ -178,8 +199,8 @@ impl Network {
     /// A network in which all machines reach each other.
     #[must_use]
     pub fn new(timing: Timing) -> Rc<Network> {
-        let (ports, cut, slow, off, pipes) = Default::default();
-        Rc::new(Network { timing, ports, cut, slow, off, pipes })
+        let (ports, cut, slow, blocked, off, pipes) = Default::default();
+        Rc::new(Network { timing, ports, cut, slow, blocked, off, pipes })
     }
 
     /// Cuts the link from one machine to another.
@@ -207,8 +228,14 @@ impl Network {
         self.slow.borrow_mut().insert((from, to), Slow { extra_us, until_us, is_counted: false });
     }
 
-    /// Ends the slowness of all links.
+    /// Blocks a part of what these links carry, each from one machine to another.
+    pub fn block(&self, links: &[(NodeId, NodeId)], blockage: Blockage, until_us: u64) {
+        self.blocked.borrow_mut().extend(links.iter().map(|link| (*link, (blockage, until_us))));
+    }
+
+    /// Ends the slowness and the blockages of all links.
     pub fn clear_delays(&self) {
+        self.blocked.borrow_mut().clear();
         self.slow.borrow_mut().clear();
     }
 
@@ -225,12 +252,27 @@ impl Network {
         self.carries(one, other) && !self.blocks(other, one)
     }
 
-    /// Whether no partition and no slow link delays messages, in either direction.
+    /// Whether no partition, blockage or slow link delays messages, in either direction.
     pub fn is_sound(&self, one: NodeId, other: NodeId, now_us: u64) -> bool {
         let is_slow = |way| self.slow.borrow().get(&way).is_some_and(|it| now_us < it.until_us);
+        let is_blocked = |way| self.blockage(way, now_us).is_some();
         ![(one, other), (other, one)]
             .into_iter()
-            .any(|way| self.blocks(way.0, way.1) || is_slow(way))
+            .any(|way| self.blocks(way.0, way.1) || is_slow(way) || is_blocked(way))
+    }
+
+    /// Whether a partition or a blockage keeps two members from replicating, in either direction.
+    /// They can do without snapshots.
+    pub fn is_impaired(&self, one: NodeId, other: NodeId, now_us: u64) -> bool {
+        let matters = |blockage| blockage != Blockage::Class(ConnectionClass::Snapshots);
+        [(one, other), (other, one)]
+            .into_iter()
+            .any(|way| self.blocks(way.0, way.1) || self.blockage(way, now_us).is_some_and(matters))
+    }
+
+    fn blockage(&self, link: (NodeId, NodeId), now_us: u64) -> Option<Blockage> {
+        let (blockage, until_us) = *self.blocked.borrow().get(&link)?;
+        (now_us < until_us).then_some(blockage)
     }
 
     fn carries(&self, from: NodeId, to: NodeId) -> bool {
@@ -278,7 +320,8 @@ impl Network {
         let key = (service, host_port(address).to_owned());
         let Port { machine: there, listener } = loop {
             let port = self.ports.borrow().get(&key)?.clone();
-            if self.reaches(here, port.machine) {
+            let blockage = self.blockage((here, port.machine), now_us());
+            if self.reaches(here, port.machine) && blockage != Some(Blockage::Dial) {
                 break port;
             }
             sleep(Duration::from_micros(self.timing.connect_us)).await;
@@ -287,10 +330,12 @@ impl Network {
         let (one, other): (Rc<Pipe>, Rc<Pipe>) = Default::default();
         self.pipes.borrow_mut().retain(|pipe| pipe.strong_count() > 0);
         self.pipes.borrow_mut().push(Rc::downgrade(&other));
+        let dialled = (here, there);
         let end = |here, there, outgoing: &Rc<Pipe>, incoming: &Rc<Pipe>| Socket {
             network: Rc::clone(self),
             here,
             there,
+            dialled,
             outgoing: Rc::clone(outgoing),
             incoming: Rc::clone(incoming),
         };
@@ -363,6 +408,11 @@ impl Socket {
         (Ipv6Addr::from(u128::from(self.there.0)), 2380).into()
     }
 
+    /// Declares the class of this connection, for a [`Blockage::Class`].
+    pub(super) fn set_class(&self, class: ConnectionClass) {
+        [&self.outgoing, &self.incoming].into_iter().for_each(|pipe| pipe.class.set(Some(class)));
+    }
+
     /// Sends one packet.
     pub fn send(&self, bytes: Bytes) {
         self.outgoing.push(self.draw_arrival_us(), Some(bytes));
@@ -418,7 +468,7 @@ impl Socket {
         }
         let mut due_us = pipe.packets.borrow().front().map(|(at_us, _)| *at_us);
         if let Some(sent_us) = due_us.filter(|at_us| *at_us <= now_us) {
-            if self.network.carries(self.there, self.here) {
+            if self.network.carries(self.there, self.here) && !self.is_next_blocked() {
                 pipe.give_up_us.set(None);
                 return Poll::Ready(pipe.packets.borrow_mut().pop_front().and_then(|it| it.1));
             }
@@ -434,6 +484,19 @@ impl Socket {
         due_us.inspect(|at_us| pipe.wake_at(*at_us, context.waker()));
         pipe.reader.replace(Some(context.waker().clone()));
         Poll::Pending
+    }
+
+    /// Whether a blockage holds back the next incoming packet (rule 5).
+    fn is_next_blocked(&self) -> bool {
+        let (pipe, blockage) = (&self.incoming, |link| self.network.blockage(link, now_us()));
+        let is_closed = match blockage(self.dialled) {
+            Some(Blockage::Dial) => true,
+            Some(Blockage::Class(class)) => pipe.class.get() == Some(class),
+            Some(Blockage::Large) | None => false,
+        };
+        let bytes = pipe.packets.borrow().front().and_then(|it| it.1.as_ref().map(Bytes::len));
+        let is_large = bytes > Some(SMALL_BYTES_MAX);
+        is_closed || is_large && blockage((self.there, self.here)) == Some(Blockage::Large)
     }
 
     fn draw_arrival_us(&self) -> u64 {

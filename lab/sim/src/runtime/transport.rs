@@ -284,6 +284,7 @@ impl Transport {
         address: &str,
     ) -> Option<Result<(PeerIdentity, Socket, Outgoing), Refusal>> {
         let socket = self.network.connect(self.machine(), address, Service::Peer).await?;
+        socket.set_class(class);
         let (dial, own) = self.update(|table| (table.dial(id), table.advertised().clone()));
         let (dial, identity) = (dial?, self.identity.get());
         let bytes_max = self.limits.entries_bytes_max;

@@ -78,6 +78,7 @@ impl<A: Application> World<A> {
         self.inject_server_operations();
         self.inject_partition();
         self.inject_slow_link();
+        self.inject_impairment();
         for member in self.members() {
             self.count_disk_faults(member);
             self.inject_faults(member);

@@ -32,6 +32,7 @@ impl<A: Application> World<A> {
         self.queue.push(now_us + CHECK_PERIOD_US, ScheduledEvent::Check);
         self.compare_logs()?;
         self.check_service()?;
+        self.check_timeliness()?;
         self.check_clones()?;
         self.check_abandoned_members()?;
         for member in self.members() {
@@ -77,6 +78,7 @@ impl<A: Application> World<A> {
         for bound in running.process.member().bounds() {
             self.bounds.check(bound)?;
         }
+        self.check_command_time(member)?;
         self.check_role_change(member, soft_state)
     }
 

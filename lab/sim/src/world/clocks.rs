@@ -13,25 +13,46 @@ const MILLION: u64 = 1_000_000;
 /// The two clocks of a host. Each method takes the simulated time, in microseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Clocks {
-    /// The simulated time of the last adjustment, and what the monotonic clock showed then.
+    /// The simulated time of the last adjustment, and what the monotonic clock showed then. During
+    /// a suspension, that time is its end.
     base_us: u64,
     base_monotonic_us: u64,
     /// Microseconds of the monotonic clock in a simulated second.
     pace: u64,
     wall_offset_ms: i64,
+    /// Whether the next start mends the wall clock.
+    is_wrong_since_start: bool,
 }
 
 impl Default for Clocks {
     fn default() -> Clocks {
-        Clocks { base_us: 0, base_monotonic_us: 0, pace: MILLION, wall_offset_ms: 0 }
+        Clocks {
+            base_us: 0,
+            base_monotonic_us: 0,
+            pace: MILLION,
+            wall_offset_ms: 0,
+            is_wrong_since_start: false,
+        }
     }
 }
 
 impl Clocks {
+    /// What a right wall clock shows, in milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn true_ms(now_us: u64) -> u64 {
+        WALL_MS + now_us / 1000
+    }
+
+    /// By how many milliseconds the wall clock is ahead.
+    #[must_use]
+    pub fn wall_offset_ms(&self) -> i64 {
+        self.wall_offset_ms
+    }
+
     /// What both clocks show.
     #[must_use]
     pub fn now(&self, now_us: u64) -> Now {
-        let wall_ms = (WALL_MS + now_us / 1000).saturating_add_signed(self.wall_offset_ms);
+        let wall_ms = Clocks::true_ms(now_us).saturating_add_signed(self.wall_offset_ms);
         Now { monotonic_us: self.monotonic_us(now_us), wall_ms }
     }
 
@@ -51,7 +72,7 @@ impl Clocks {
 
     /// Sets the rate of the monotonic clock. `pace` is in microseconds per simulated second.
     pub fn drift(&mut self, now_us: u64, pace: u64) {
-        self.start(now_us, self.monotonic_us(now_us));
+        self.start(now_us.max(self.base_us), self.monotonic_us(now_us));
         self.pace = pace;
     }
 
@@ -60,8 +81,27 @@ impl Clocks {
         self.wall_offset_ms = offset_ms;
     }
 
+    /// Sets the error of the wall clock until the next start. `None` only mends the last such
+    /// error.
+    pub fn set_at_start(&mut self, offset_ms: Option<i64>) {
+        let was_wrong = std::mem::replace(&mut self.is_wrong_since_start, offset_ms.is_some());
+        if was_wrong || offset_ms.is_some() {
+            self.jump(offset_ms.unwrap_or(0));
+        }
+    }
+
+    /// Stops the monotonic clock until `until_us`. The wall clock runs on.
+    pub fn suspend(&mut self, now_us: u64, until_us: u64) {
+        self.start(until_us, self.monotonic_us(now_us));
+    }
+
+    /// Ends a suspension early.
+    pub fn resume(&mut self, now_us: u64) {
+        self.base_us = self.base_us.min(now_us);
+    }
+
     fn monotonic_us(&self, now_us: u64) -> u64 {
-        let elapsed = now_us - self.base_us;
+        let elapsed = now_us.saturating_sub(self.base_us);
         if self.pace == MILLION {
             return self.base_monotonic_us + elapsed;
         }

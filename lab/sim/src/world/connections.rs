@@ -33,6 +33,7 @@ impl<A: Application> World<A> {
         self.note(format_args!("the network heals"));
         self.record(Who::World, format_args!("the network heals"));
         self.network.heal();
+        self.timeliness.network_healed();
         self.cut_off_left_out();
     }
 

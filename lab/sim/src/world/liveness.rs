@@ -59,6 +59,7 @@ impl<A: Application> World<A> {
         self.retire_clones();
         self.network.heal();
         self.network.clear_delays();
+        self.timeliness.network_healed();
         for member in self.members() {
             // A process that crashed in an operation that may fail runs until its next I/O.
             if self.nodes[&member].disk.is_dead() {
@@ -68,6 +69,7 @@ impl<A: Application> World<A> {
             let now_us = self.now_us();
             let node = self.nodes.get_mut(&member).expect("listed");
             node.paused_until_us = node.paused_until_us.min(now_us);
+            node.clocks.resume(now_us);
             self.transports.pause(now_us, member, now_us);
             if let Some(stall) = &mut node.stall {
                 stall.until_us = stall.until_us.min(now_us);

@@ -9,9 +9,10 @@
 //! | `connections`, `addresses`, `handshakes` | their transports |
 //! | `joining` | their servers' visits |
 //! | `requests` | client requests |
-//! | `chaos`, `gray_failures`, `copies` | fault injection |
+//! | `chaos`, `gray_failures`, [`half_alive`], `copies` | fault injection |
 //! | `operator`, `staff`, [`forced`], [`restored`] | the operator's actions |
 //! | `checks`, `service`, `liveness` | checking the [`Invariants`] |
+//! | [`timeliness`], [`cluster_time`] | checking that things happen on time |
 //! | [`trace`], [`timeline`], [`observer`], `observed` | recording what happens |
 //!
 //! 1. Only the events of the queue and the transports' tasks change the world, in the order of
@@ -20,12 +21,15 @@
 //! 3. [`Choices`] makes every random decision.
 
 pub mod clocks;
+pub mod cluster_time;
 pub mod forced;
+pub mod half_alive;
 pub mod observer;
 pub mod programs;
 pub mod queue;
 pub mod restored;
 pub mod timeline;
+pub mod timeliness;
 pub mod topology;
 pub mod trace;
 
@@ -70,6 +74,7 @@ use crate::runtime::Transports;
 use crate::runtime::network::{Network, Timing};
 use crate::world::checks::CHECK_PERIOD_US;
 use crate::world::forced::Remains;
+use crate::world::half_alive::HalfAlive;
 use crate::world::liveness::{Calm, LeftOut};
 use crate::world::node::MemberOrigin::Founds;
 use crate::world::node::SimNode;
@@ -78,6 +83,7 @@ use crate::world::programs::Program;
 use crate::world::queue::Queue;
 use crate::world::service::Service;
 use crate::world::timeline::{Timeline, Who};
+use crate::world::timeliness::Timeliness;
 use crate::world::trace::Trace;
 pub use chaos::DRIFT;
 pub(crate) use processes::Death;
@@ -200,6 +206,8 @@ pub struct World<A: Application> {
     pub(crate) ledger: Ledger,
     pub(crate) operator: Operator,
     pub(crate) service: Service,
+    half_alive: HalfAlive,
+    timeliness: Timeliness,
     /// The observations of the cluster that the operator has given up.
     pub(crate) past: Invariants,
     /// Whether the current event belongs to that cluster.
@@ -255,6 +263,8 @@ impl<A: Application> World<A> {
             ledger,
             operator: Operator::default(),
             service: Service::default(),
+            half_alive: HalfAlive::default(),
+            timeliness: Timeliness::default(),
             past: Invariants::default(),
             is_past: false,
             remains: None,

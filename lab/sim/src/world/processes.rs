@@ -55,6 +55,7 @@ impl<A: Application> World<A> {
             return Ok(());
         }
         node.clocks.start(self.queue.now_us(), self.choices.below(1 << 40));
+        self.draw_clock_at_start(member);
         self.plan_bit_flip(member);
         self.draw_program(member);
         let node = self.nodes.get_mut(&member).expect("there is such a member");
@@ -118,6 +119,7 @@ impl<A: Application> World<A> {
         let peers = running.process.member().peers();
         let keys = KnownKeys::shared_with(running.process.handle());
         node.running = Some(running);
+        self.observe_clocks(member);
         let visits = self.start_joining(member);
         self.transports.start(self.now_us(), member, endpoint.with_visits(visits, keys));
         self.update_peers(member, &peers)?;
@@ -235,6 +237,7 @@ impl<A: Application> World<A> {
         let boot_id = running.boot_id;
         node.forgotten = None;
         drop(running);
+        self.observe_clocks(member);
         self.ledger.cancel_machine_error(member);
         self.count_disk_faults(member);
         self.transports.end(self.now_us(), member, death == Death::Killed);

@@ -6,7 +6,7 @@
 //!
 //! 1. A member is healthy while its process runs, its disk accepts writes, its data is intact, and
 //!    its state machine is not slow. A process that ends leaves the quorum, even if it restarts at
-//!    once.
+//!    once. So does a member that is half connected to all others, even if it leads.
 //! 2. Each voter of a quorum that has been healthy and connected for [`TIMEOUTS_MAX`] election
 //!    timeouts must complete a write in that time.
 //! 3. A membership change that passes the server's checks leaves a quorum of running members, if
@@ -57,8 +57,17 @@ impl<A: Application> World<A> {
         self.service.unserved.remove(&member);
     }
 
+    /// For how many microseconds a quorum has been healthy and connected, with at most one member
+    /// outside it. 0 once faults have stopped.
+    #[must_use]
+    pub fn majority_lasted_us(&self) -> u64 {
+        let Service { steady, since_us, .. } = &self.service;
+        let lasts = !self.calm.has_begun() && self.members().len() <= steady.len() + 1;
+        if lasts && !steady.is_empty() { self.now_us() - since_us } else { 0 }
+    }
+
     /// The process of a healthy member (service invariant 1).
-    fn healthy(&self, member: NodeId) -> Option<u64> {
+    pub(super) fn healthy(&self, member: NodeId) -> Option<u64> {
         let node = &self.nodes[&member];
         let running = node.running.as_ref()?;
         let now_us = self.now_us();
@@ -78,10 +87,16 @@ impl<A: Application> World<A> {
             return Ok(()); // Clients ask for nothing new.
         }
         let now_us = self.now_us();
-        let healthy: BTreeMap<NodeId, u64> = self
-            .members()
-            .into_iter()
-            .filter_map(|member| Some((member, self.healthy(member)?)))
+        let members = self.members();
+        let is_apart = |member: NodeId| {
+            let mut others = members.iter().filter(|other| **other != member).peekable();
+            others.peek().is_some()
+                && others.all(|other| self.network.is_impaired(member, *other, now_us))
+        };
+        let healthy: BTreeMap<NodeId, u64> = members
+            .iter()
+            .filter(|member| !is_apart(**member))
+            .filter_map(|member| Some((*member, self.healthy(*member)?)))
             .collect();
         let mut steady = std::mem::take(&mut self.service.steady);
         steady.retain(|member, process| healthy.get(member) == Some(process));

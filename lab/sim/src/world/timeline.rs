@@ -253,6 +253,12 @@ fn kind(fault: Fault) -> Kind {
         | Fault::Paused
         | Fault::ClockJumped
         | Fault::ClockDrifted
+        | Fault::PausedLong
+        | Fault::Suspended
+        | Fault::ClockWrong
+        | Fault::DialBlocked
+        | Fault::ClassCut
+        | Fault::LargeLost
         | Fault::BitFlipped => Kind::OwnLine,
         Fault::MessageLost
         | Fault::MessageDuplicated

@@ -4,6 +4,7 @@
 //! 2. It uses only its own member's clock, which may drift from simulated time.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
@@ -24,6 +25,9 @@ use crate::store::StoreApplication;
 /// The interval of lease checkpoints in every other process. The rest keep the default of five
 /// minutes, which no run reaches.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(1_500);
+
+/// The tag of the leader call that renews leases (`docs/internals/wire-format.md`).
+const TAG_RENEW: u8 = 1;
 
 /// A proposal of a lessor.
 #[derive(Clone, Debug)]
@@ -139,10 +143,15 @@ impl Service {
         std::mem::take(&mut self.ordered)
     }
 
-    /// When a lessor last responded to a call. No lease was renewed after that.
-    #[must_use]
-    pub fn lessor_responded_us(&self) -> u64 {
-        self.lessor_responded_us
+    /// The leases whose renewals have reached a lessor since the last call.
+    pub fn take_renewals(&mut self) -> BTreeSet<i64> {
+        std::mem::take(&mut self.renewals)
+    }
+
+    pub(super) fn note_renewals(&mut self, call: &[u8]) {
+        if let [TAG_RENEW, ids @ ..] = call {
+            self.renewals.extend(ids.as_chunks().0.iter().copied().map(i64::from_le_bytes));
+        }
     }
 
     pub(super) fn advance_lessor_clocks(&mut self, world: &World<StoreApplication>) {

@@ -7,7 +7,7 @@
 mod lessors;
 mod streams;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -321,8 +321,8 @@ pub struct Service {
     ordered: Vec<LessorProposal>,
     /// Users in proposals that the oracle has not received yet.
     enclosed: Vec<(ProposalId, Caller)>,
-    /// When a lessor last responded to a leader call.
-    lessor_responded_us: u64,
+    /// The leases whose renewals have reached a lessor, until the checker takes them.
+    renewals: BTreeSet<i64>,
     metrics: Arc<Metrics>,
     settings: Settings,
     with_leader: HeaderMap,
@@ -360,7 +360,7 @@ impl Service {
             lessor_choices: Choices::of_seed(0),
             ordered: Vec::new(),
             enclosed: Vec::new(),
-            lessor_responded_us: 0,
+            renewals: BTreeSet::new(),
             metrics: Arc::default(),
             settings: Settings {
                 watch_progress_interval: PROGRESS_INTERVAL,
@@ -654,7 +654,10 @@ impl Service {
                 }
                 return None;
             }
-            Happened::LeaderCalled { boot_id, call } => (boot_id, Response::LeaderCalled(call)),
+            Happened::LeaderCalled { boot_id, call } => {
+                self.note_renewals(&call.bytes);
+                (boot_id, Response::LeaderCalled(call))
+            }
             Happened::LeaderResponded { boot_id, request_id, outcome } => {
                 (boot_id, Response::LeaderResponded { request_id, outcome })
             }
@@ -730,7 +733,6 @@ impl Service {
                             self.enclosed.push((builder.proposal_id(), caller));
                         }
                     }
-                    Event::RespondToCall { .. } => self.lessor_responded_us = world.now_us(),
                     _ => {}
                 }
                 world.submit(*member, event);
