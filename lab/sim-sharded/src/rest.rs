@@ -268,8 +268,9 @@ impl World {
     fn check_logs(&self) -> Result<(), Unrest> {
         let bytes_max = self.setup.log_bytes_max + EXTRA_SEGMENTS * self.setup.segment_bytes;
         self.servers.iter().try_for_each(|server| {
-            let bytes =
-                server.process.as_ref().map_or(0, |process| process.log.shared.wal().bytes());
+            // A log that only the root group has ever used is bounded by that member's own options.
+            let wal = server.process.as_ref().map(|process| process.log.shared.wal());
+            let bytes = wal.filter(|wal| wal.is_shared()).map_or(0, |wal| wal.bytes());
             require(bytes <= bytes_max, LOG_IS_BOUNDED, None, || {
                 format!("the log of host {} has {bytes} bytes", server.id)
             })

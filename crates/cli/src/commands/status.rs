@@ -69,7 +69,9 @@ fn report_repeated_members(rows: &[Answer]) {
 }
 
 fn check_all_have_a_leader(rows: &[Answer]) -> Result<(), Failure> {
-    let has_none = |(_, answer): &&Answer| answer.as_ref().is_ok_and(|status| status.leader == 0);
+    let has_none = |(_, answer): &&Answer| {
+        answer.as_ref().is_ok_and(|status| status.leader == 0 || cannot_serve(status))
+    };
     match rows.iter().filter(has_none).count() {
         0 => Ok(()),
         count => Err(Failure::Failed(format!(
@@ -251,11 +253,18 @@ fn member_of(status: &StatusResponse) -> u64 {
     status.header.map_or(0, |header| header.member_id)
 }
 
+/// Whether a member reports that it has no leader to serve with, although it may name one.
+fn cannot_serve(status: &StatusResponse) -> bool {
+    status.errors.iter().any(|error| error == ApiError::NoLeader.text())
+}
+
 fn role(status: &StatusResponse) -> &'static str {
     if status.is_learner {
         "learner"
     } else if status.leader == 0 {
         "no leader"
+    } else if cannot_serve(status) {
+        "cannot serve"
     } else if status.leader == member_of(status) {
         "leader"
     } else {

@@ -147,3 +147,12 @@ async fn cors_headers_follow_the_allowed_origins() {
     let answer = server.http("GET", "/version", "Origin: https://b.example\r\n").await;
     assert_eq!(answer.header("access-control-allow-origin"), None);
 }
+
+#[tokio::test]
+async fn a_half_connected_member_is_alive_but_not_ready() {
+    let server = Server::start().await;
+    server.fake.script(|script| script.is_half_connected = true);
+    for (path, status) in [("/livez", 200), ("/readyz", 503), ("/health", 503)] {
+        assert_eq!(server.get(path).await.status, status, "{path}");
+    }
+}

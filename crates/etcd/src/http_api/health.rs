@@ -166,8 +166,13 @@ async fn check<B: MemberApi>(
         "linearizable_read" => {
             // A read uses only one class of connection, so it may succeed although no write would.
             let status = context.api.status();
-            if status.leader.is_some() && status.is_unavailable() {
-                return Err("the member knows a leader, but cannot serve; see its log".to_owned());
+            if status.is_unavailable() {
+                return Err(match status.leader {
+                    Some(_) => {
+                        "the member knows a leader, but cannot serve; see its log".to_owned()
+                    }
+                    None => range_error(ApiError::NoLeader),
+                });
             }
             check_read(context, Read::Linearizable).await.map_err(range_error)?;
             // An operator who waits for this member may then stop the next, and needs this vote.

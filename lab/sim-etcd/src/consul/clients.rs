@@ -72,6 +72,8 @@ pub(super) struct Shared {
     claims: BTreeMap<String, BTreeMap<String, u64>>,
     /// For each lock, the earliest end of its last lock-delay.
     delays: BTreeMap<String, u64>,
+    /// The sessions whose clients have vanished with no request in flight, and not been noted yet.
+    pub(super) abandoned: Vec<String>,
     /// The session of each acquisition, by its key's `CreateIndex` and `LockIndex`.
     acquisitions: BTreeMap<(String, u64, u64), String>,
     /// For each watcher, its folder and the index of its last response.
@@ -88,6 +90,7 @@ impl Default for Shared {
             is_finished: false,
             violation: None,
             claims: BTreeMap::new(),
+            abandoned: Vec::new(),
             acquisitions: BTreeMap::new(),
             watchers: Vec::new(),
         }
@@ -252,7 +255,10 @@ async fn use_session(io: &Io) -> Option<()> {
     let claim = |until_us| io.shared.borrow_mut().claim(&key, &id, until_us);
     while io.pause(THINK_US).await {
         match io.below(16) {
-            0 => return None,
+            0 => {
+                io.shared.borrow_mut().abandoned.push(id);
+                return None;
+            }
             1 => break,
             2..=6 if holds => {
                 claim(0);

@@ -7,7 +7,8 @@
 //! 1. No two sessions hold a key at once, and no two get the same `LockIndex` of it. A session
 //!    relies on its lock for its TTL, not counting the time in which it could not be renewed.
 //! 2. A blocking query ends soon after its member has applied a change that its client lacks.
-//! 3. Once the clients stop renewing, all sessions end.
+//! 3. Once the clients stop renewing, all sessions end. While one leader serves, a session ends at
+//!    most two seconds late.
 //! 4. The index of a linearizable query never falls.
 //! 5. After a session has ended, its locks stay free for its whole lock-delay.
 
@@ -34,6 +35,7 @@ use jangada_sim::clients::Clients;
 use jangada_sim::invariants::Violation;
 use jangada_sim::world::World;
 use jangada_sim::world::timeline::Who;
+use jangada_sim::world::timeliness::{Served, most_us};
 use jangada_store::{KvMember, Store};
 
 use crate::store::StoreApplication;
@@ -48,6 +50,13 @@ const CHECK_US: u64 = 100_000;
 /// For how many checks a query may stay unanswered after a change. It may first have to wait for a
 /// read barrier, which takes up to seven seconds to fail.
 const LATE_CHECKS_MAX: u32 = 100;
+
+/// For how long a session may exist without a renewal, by its leader's clock: twice its TTL, as in
+/// Consul, and the election timeout that a new leader adds.
+const SESSION_US: u64 = 2 * clients::SESSION_TTL.as_micros() as u64 + 1_000_000;
+
+/// How much later than that it may end.
+const LATE_US_MAX: u64 = 2_000_000;
 
 /// The timer of the checks. A lower token is the number of a client.
 const CHECK_TOKEN: u64 = 1 << 40;
@@ -78,6 +87,8 @@ pub struct ConsulClients {
     shared: Rc<RefCell<Shared>>,
     clients: Vec<Client>,
     pending: BTreeMap<CallId, Pending>,
+    /// The sessions whose clients have vanished, and when that was noted.
+    abandoned: Vec<(String, Served)>,
     answered: u64,
     /// Whether the last check has found no session, and no query that should have ended.
     is_settled: bool,
@@ -104,6 +115,7 @@ impl ConsulClients {
             clients: clients::all(&shared, lockers).into_iter().map(client).collect(),
             shared,
             pending: BTreeMap::new(),
+            abandoned: Vec::new(),
             answered: 0,
             is_settled: false,
         }
@@ -157,9 +169,30 @@ impl ConsulClients {
         self.resume(world, client, response.as_deref().and_then(Response::decode));
     }
 
+    /// Checks that the sessions of vanished clients end on time (invariant 3).
+    fn check_abandoned(&mut self, world: &World<StoreApplication>) -> Result<(), Violation> {
+        let served = world.served();
+        let new = std::mem::take(&mut self.shared.borrow_mut().abandoned);
+        self.abandoned.extend(new.into_iter().map(|session| (session, served)));
+
+        let is_overdue = |(_, since): &mut (String, Served)| {
+            served.since(*since) > most_us(SESSION_US) + LATE_US_MAX
+        };
+        for (session, since) in self.abandoned.extract_if(.., is_overdue) {
+            let path = format!("session/{session}");
+            let keys = world.leader().and_then(|leader| keys_of(world, leader, &path, false));
+            if keys.is_some_and(|(_, keys)| !keys.is_empty()) {
+                let seen = format!("{session} is there at {served:?}, unused since {since:?}");
+                return Err(Violation { invariant: "a dead client's session ends on time", seen });
+            }
+        }
+        Ok(())
+    }
+
     /// Checks invariant 2, and whether anything is left to wait for.
     fn check(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         world.set_timer(CHECK_US, CHECK_TOKEN);
+        self.check_abandoned(world)?;
         self.is_settled = !has_sessions(world);
         for Pending { client, member, seen, late_checks } in self.pending.values_mut() {
             let Some(Listing { key, is_prefix, index, entries }) = seen else { continue };

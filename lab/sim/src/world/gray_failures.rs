@@ -96,7 +96,9 @@ impl<A: Application> World<A> {
         self.inject_machine_error(member);
     }
 
-    pub(crate) fn leader(&self) -> Option<NodeId> {
+    /// The running member that leads in the highest term.
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
         let leaders = self.members().into_iter().filter_map(|member| {
             let soft_state = self.status(member)?.soft_state;
             (soft_state.role == RoleKind::Leader).then_some((soft_state.term, member))

@@ -8,7 +8,8 @@
 //!    its state machine is not slow. A process that ends leaves the quorum, even if it restarts at
 //!    once. So does a member that is half connected to all others, even if it leads.
 //! 2. Each voter of a quorum that has been healthy and connected for [`TIMEOUTS_MAX`] election
-//!    timeouts must complete a write in that time.
+//!    timeouts must complete a write in that time, unless it cannot reach a leader that has a
+//!    quorum.
 //! 3. A membership change that passes the server's checks leaves a quorum of running members, if
 //!    there was one. Members that ended a moment ago count as running, because the server may not
 //!    have noticed yet.
@@ -110,7 +111,13 @@ impl<A: Application> World<A> {
         self.service.steady = steady;
         let limit_us = TIMEOUTS_MAX * self.options.member.election_timeout_us;
         let voters = self.invariants.configuration().map(|known| known.voters.clone());
-        let voters = voters.unwrap_or_default();
+        let mut voters = voters.unwrap_or_default();
+        if let Some(leader) = self.leader() {
+            let reaches = |member: NodeId| self.network.is_sound(leader, member, now_us);
+            if self.invariants.have_quorum(reaches) {
+                voters.retain(|voter| reaches(*voter));
+            }
+        }
         let Service { steady, since_us, unserved } = &mut self.service;
         // A learner accepts no writes.
         unserved.retain(|member, _| voters.contains(member));

@@ -101,6 +101,7 @@ struct SteadyLeader {
 #[derive(Clone, Copy, Debug, Default)]
 struct Streaks {
     process: u64,
+    term: Term,
     cut_off_us: u64,
     steady_us: u64,
 }
@@ -284,11 +285,14 @@ impl<A: Application> World<A> {
                 && leader.applied <= status.applied_state.applied.index
         });
 
+        // A new term may have had a leader within reach, for less than a period.
         let process = self.process(member).expect("a member with a status runs");
-        let before = self.timeliness.streaks.get(&member).filter(|it| it.process == process);
+        let (term, before) = (status.soft_state.term, self.timeliness.streaks.get(&member));
+        let before = before.filter(|it| (it.process, it.term) == (process, term));
         let before = before.copied().unwrap_or_default();
         let streaks = Streaks {
             process,
+            term,
             cut_off_us: if is_cut_off { before.cut_off_us + CHECK_PERIOD_US } else { 0 },
             steady_us: if keeps_up { before.steady_us + CHECK_PERIOD_US } else { 0 },
         };

@@ -120,8 +120,9 @@ impl Operations {
         given_us: u64,
         text: &str,
     ) -> Result<(), Violation> {
-        // The cluster time jumps when a new leader's clock is ahead.
-        let leaps = world.counts().of(Fault::ClockJumped) > 0;
+        // The cluster time jumps when a majority agrees on a later time than before.
+        let causes = [Fault::ClockJumped, Fault::ClockWrong, Fault::Suspended];
+        let leaps = causes.into_iter().any(|fault| world.counts().of(fault) > 0);
         let fresh = !leaps && world.now_us() < given_us + TTL_MS * 1_000 / 2;
         let invalid = text == ApiError::InvalidAuthToken.text();
         if !fresh || !invalid || world.ledger().is_marked(member) {
