@@ -329,7 +329,8 @@ impl Connection {
         if has_room {
             self.output.reserve(bytes);
         } else {
-            self.wanted_bytes = bytes;
+            // A grant without the rounding would be too small, and the reply would wait again.
+            self.wanted_bytes = wanted;
         }
         has_room
     }
