@@ -49,6 +49,7 @@ pub(crate) fn run(options: &arguments::Client, status: &Status) -> Result<(), Fa
     Client::block_on(check_leaders(&client, &rows))?;
     check_all_have_a_leader(&rows)?;
     Client::block_on(check_progress(&client, &rows, options.timeout))?;
+    check_all_can_serve(&rows)?;
     if let Some(id) = names.unstarted.first().filter(|_| status.cluster) {
         return Err(Failure::Failed(format!("member {id:x} has not started; see 'member list'")));
     }
@@ -69,15 +70,22 @@ fn report_repeated_members(rows: &[Answer]) {
 }
 
 fn check_all_have_a_leader(rows: &[Answer]) -> Result<(), Failure> {
-    let has_none = |(_, answer): &&Answer| {
-        answer.as_ref().is_ok_and(|status| status.leader == 0 || cannot_serve(status))
-    };
+    let has_none = |(_, answer): &&Answer| answer.as_ref().is_ok_and(|status| status.leader == 0);
     match rows.iter().filter(has_none).count() {
         0 => Ok(()),
         count => Err(Failure::Failed(format!(
             "{count} of {} members have no leader; if that outlasts an election, read their logs",
             rows.len()
         ))),
+    }
+}
+
+fn check_all_can_serve(rows: &[Answer]) -> Result<(), Failure> {
+    match rows.iter().find(|(_, answer)| answer.as_ref().is_ok_and(|it| cannot_serve(it))) {
+        None => Ok(()),
+        Some((endpoint, _)) => {
+            Err(Failure::Failed(format!("{endpoint} cannot serve; its log says why")))
+        }
     }
 }
 

@@ -211,11 +211,11 @@ fn neither_a_jump_of_the_cluster_time_nor_a_new_leader_shortens_a_session() {
     let mut counter = Counter::new();
     let session = counter.open();
     counter.time_ms += 30 * 86_400_000;
-    counter.apply(SessionCommand::Plain(b"add"));
+    assert_eq!(counter.apply(SessionCommand::Plain(b"add")), Applied(1));
     assert_eq!(counter.table.open_sessions(), 1);
 
     (counter.term, counter.now_ms) = (Term(2), LIMITS.timeout_ms() - 1);
-    counter.apply(SessionCommand::Plain(b"add"));
+    assert_eq!(counter.apply(SessionCommand::Plain(b"add")), Applied(2));
     assert_eq!(counter.table.open_sessions(), 1, "the timeout starts again in each term");
 
     counter.now_ms += 1;
