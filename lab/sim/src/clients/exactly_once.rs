@@ -1,7 +1,7 @@
 //! Clients of [`ExactlyOnce`]. Each has several commands in flight, repeats those without a reply,
 //! and sometimes sends them twice or through different members, so that they overtake each other.
 //!
-//! They also check that a session ends neither early nor more than [`LATE_US_MAX`] late.
+//! They also check that a session ends neither early nor more than two seconds late.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Checks the time of each new command against the true time, which only a simulator knows.
 //!
-//! 1. The time is at most [`ERROR_MS_MAX`] ahead, unless clocks that were ahead could once outvote
+//! 1. The time is at most two seconds ahead, unless clocks that were ahead could once outvote
 //!    the others. Without any agreement it follows a monotonic clock, whose drift is allowed for.
 //! 2. It is at most that much behind, if its leader has had the time to read the right clocks of a
 //!    quorum. That includes the first command after a start or a pause.

@@ -12,7 +12,7 @@
 //!
 //! Invariants:
 //! 1. A member that has been cut off from its leader, or from every quorum, for
-//!    [`CUT_OFF_TENTHS_MAX`] tenths of an election timeout reports that it cannot serve.
+//!    five and a half election timeouts reports that it cannot serve.
 //! 2. A healthy member that has kept up with a steady leader for a while reports that it can.
 //! 3. The time of each command is right ([`TimeChecker`]).
 
