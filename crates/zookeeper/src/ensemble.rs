@@ -48,6 +48,15 @@ pub(crate) struct Server {
 }
 
 impl Ensemble {
+    /// Whether a file that has `listed` must be rewritten to list this ensemble.
+    ///
+    /// A newer version suffices. An operator's file has none, so the ensemble in an older image of
+    /// the data would count as newer, and the server would not ask the servers that know better.
+    #[must_use]
+    pub fn supersedes(&self, listed: &Ensemble) -> bool {
+        self.servers != listed.servers || self.version > listed.version
+    }
+
     /// Adds or replaces a server. `key` is `server.ID`.
     pub(crate) fn insert(&mut self, key: &str, value: &str) -> Result<(), String> {
         let id = key.rsplit('.').next().and_then(|id| id.trim().parse().ok());

@@ -162,7 +162,7 @@ impl ZooKeeper {
         let Process { world, machine, .. } = &self.process;
         let mut next = file_of(ensemble);
         next.list.insert(self.servers.own.into(), *machine);
-        if next.list != self.file.borrow().list {
+        if ensemble_of(&next).supersedes(&self.listed()) {
             if world.are_files_writable {
                 world.at(*machine, |server| server.file = next.clone());
             }

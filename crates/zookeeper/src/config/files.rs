@@ -42,7 +42,7 @@ impl ServerFiles {
         if let Some(line) = listed.servers.get(&own) {
             next.servers.entry(own).or_insert_with(|| line.clone()).host.clone_from(&line.host);
         }
-        if next.servers == listed.servers {
+        if !next.supersedes(&listed) {
             return;
         }
         if let Err(error) = self.write(&next, own) {
@@ -152,7 +152,7 @@ mod tests {
         let files = ServerFiles::of(&read());
         let update = |text: &str| files.update(1, &text.parse().expect("it is valid"));
 
-        update("server.1=one:1:2;3\nversion=5");
+        update("server.1=one:1:2;3\nversion=0");
         assert_eq!(names(), ["myid", "zoo.cfg"], "nothing has changed");
         update("server.1=one:1:2;3\nserver.2=two:1:2:observer;3\nversion=a");
         update("server.1=one:1:2;4\nserver.2=two:1:2;3\nversion=1b");
@@ -166,5 +166,19 @@ mod tests {
 
         update("server.2=two:1:2;3\nserver.3=three:1:2;3\nversion=1c");
         assert_eq!(read().ensemble.servers.len(), 3, "a server that has left can still start");
+    }
+
+    #[test]
+    fn a_file_that_already_lists_the_servers_gets_their_version() {
+        let home = tempfile::tempdir().expect("a temporary folder");
+        let path = home.path().join("zoo.cfg");
+        let servers = "server.1=one:1:2;3\nserver.2=two:1:2;3\n";
+        fs::write(&path, format!("dataDir={}\n{servers}", home.path().display())).unwrap();
+        fs::write(home.path().join("myid"), "1").expect("it is writable");
+        let read = || Config::read(&path, "").expect("it is valid");
+
+        let reconfigured = format!("{servers}version=1b").parse().expect("it is valid");
+        ServerFiles::of(&read()).update(1, &reconfigured);
+        assert_eq!(read().ensemble, reconfigured);
     }
 }
