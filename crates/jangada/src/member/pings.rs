@@ -48,7 +48,7 @@ const ROUND_TRIP_RISE_PARTS: u64 = 8;
 
 /// For how many election timeouts a reading of a clock is used. A dead leader's reading thus lasts
 /// until its successor has been elected.
-const READING_TIMEOUTS: u64 = 4;
+pub(super) const READING_TIMEOUTS: u64 = 4;
 
 /// A hosted group with fewer voters goes by the clocks of the root group's voters. Every group
 /// begins with one voter, whose wrong clock would otherwise be a majority.

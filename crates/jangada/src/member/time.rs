@@ -20,6 +20,7 @@
 
 use jangada_raft::{Configuration, NodeId};
 
+use super::pings::READING_TIMEOUTS;
 use super::{Member, Now};
 use crate::machine::StateMachine;
 
@@ -187,6 +188,15 @@ impl ClusterTime {
         self.vouched_us.map(|vouched_us| vouched_us.saturating_add(self.age_us(now)))
     }
 
+    /// Makes a member ask the voters again if it has never found an agreed time, and has not tried
+    /// for `idle_us_max`. It may have been paused, and the voters may answer by now.
+    fn doubt_after_idling(&mut self, idle_us_max: u64, now: Now) {
+        let has_idled = self.age_us(now) > idle_us_max;
+        if has_idled && self.vouched_us.is_none() && self.certainty == Certainty::Certain {
+            self.certainty = Certainty::Unsure;
+        }
+    }
+
     fn follow(&mut self, clocks: Clocks, now: Now) {
         if clocks.is_complete {
             self.certainty = Certainty::Certain;
@@ -217,6 +227,8 @@ impl<M: StateMachine> Member<M> {
     fn follow_clocks(&mut self, age_max_us: u64) {
         if self.time.age_us(self.now) >= age_max_us || has_leapt(self.time.compared_at, self.now) {
             let clocks = self.compare_clocks();
+            let lifetime_us = READING_TIMEOUTS * self.options.election_timeout_us;
+            self.time.doubt_after_idling(lifetime_us, self.now);
             self.time.follow(clocks, self.now);
         }
     }
@@ -333,6 +345,19 @@ mod tests {
         time.follow(compare(&[Some(NOON_MS), Some(NOON_MS), Some(0)]), second(0));
         time.follow(compare(&[Some(NOON_MS + 9_000), None, Some(0)]), second(9));
         assert_eq!(time.stamp(second(10)), NOON_MS + 10_000);
+    }
+
+    #[test]
+    fn a_leader_without_an_agreed_time_waits_for_the_voters_again_after_a_pause() {
+        let certainty_after_pause = |clocks: &[Option<u64>]| {
+            let mut time = ClusterTime::new(NOON_MS, second(0));
+            time.follow(compare(clocks), second(0));
+            time.certainty = Certainty::Certain;
+            time.doubt_after_idling(4_000_000, second(5));
+            time.certainty
+        };
+        assert_eq!(certainty_after_pause(&[Some(NOON_MS), None, None]), Certainty::Unsure);
+        assert_eq!(certainty_after_pause(&[Some(NOON_MS); 3]), Certainty::Certain);
     }
 
     #[test]
