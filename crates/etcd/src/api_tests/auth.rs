@@ -218,6 +218,12 @@ async fn a_long_read_that_fails_after_permissions_have_changed_hides_its_error()
     let mut kv = server.kv().await;
     assert_refused(kv.txn(txn.clone()).await, E::FutureRevision);
     let enable = AuthCommand::Enable { key: TokenKey([1; TOKEN_KEY_BYTES]) };
+
+    // The read may have taken its state while authentication was enabled.
+    server.fake.apply_meanwhile(Command::Auth(enable.clone()));
+    server.fake.apply_meanwhile(Command::Auth(AuthCommand::Disable));
+    assert_refused(kv.txn(txn.clone()).await, E::AuthOldRevision);
+
     server.fake.apply_meanwhile(Command::Auth(enable));
     assert_refused(kv.txn(txn).await, E::AuthOldRevision);
 }

@@ -116,14 +116,14 @@ pub(crate) enum TokenIssueError {
     VerifyOnly,
 }
 
-/// The [auth version](ReadHandle::auth_version) at which a read was authorised.
+/// The [count of changes](ReadHandle::auth_changes) at which a read was authorised.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Authorized(u64);
 
 impl Authorized {
     /// Fails if users or permissions have changed since the read was authorised (invariant 2).
     pub(crate) fn still_holds(self, store: &ReadHandle) -> Result<(), ApiError> {
-        if store.auth_version() == self.0 { Ok(()) } else { Err(ApiError::AuthOldRevision) }
+        if store.auth_changes() == self.0 { Ok(()) } else { Err(ApiError::AuthOldRevision) }
     }
 
     /// The status for a read that has failed with `error`. That error also shows something of the
@@ -367,8 +367,9 @@ impl Guard {
         credentials: Credentials<'_>,
         access: Access<'_>,
     ) -> Result<Authorized, ApiError> {
+        let changes = api.store().auth_changes();
         if !api.store().is_auth_enabled() {
-            return Ok(Authorized(0));
+            return Ok(Authorized(changes));
         }
         Box::pin(self.authorize_caller(api, credentials, access))
             .await
@@ -383,12 +384,17 @@ impl Guard {
         access: Access<'_>,
     ) -> Result<(Option<AuthInfo>, Authorized), ApiError> {
         let Some(auth_info) = self.caller(api, credentials).await? else {
-            return Ok((None, Authorized(0)));
+            // Authentication may have been enabled since the caller was looked up.
+            let changes = api.store().auth_changes();
+            return match api.store().is_auth_enabled() {
+                true => Err(ApiError::AuthOldRevision),
+                false => Ok((None, Authorized(changes))),
+            };
         };
         let guard = api.store().read();
         guard.permit(&auth_info, access)?;
         // No command is applied while the read guard is held.
-        Ok((Some(auth_info), Authorized(api.store().auth_version())))
+        Ok((Some(auth_info), Authorized(api.store().auth_changes())))
     }
 
     /// As [`Guard::caller`], for a request that writes. It rejects anonymous clients, which could

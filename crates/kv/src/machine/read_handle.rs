@@ -75,6 +75,8 @@ pub(crate) struct Gauges {
     pub(crate) apply_bytes_peak: AtomicU64,
     /// See [`ReadHandle::auth_version`].
     auth_version: AtomicU64,
+    /// See [`ReadHandle::auth_changes`].
+    auth_changes: AtomicU64,
     /// The engine should commit up to this index without waiting for more.
     pub(crate) wanted: AtomicU64,
     /// Counts the exports from a read-only engine, each of which holds a clone.
@@ -221,6 +223,13 @@ impl ReadHandle {
         self.inner.gauges.auth_version.load(Ordering::Acquire)
     }
 
+    /// How often the [auth version](ReadHandle::auth_version) has changed in this process. Unlike
+    /// that version, the count also shows that authentication was enabled and disabled again.
+    #[must_use]
+    pub fn auth_changes(&self) -> u64 {
+        self.inner.gauges.auth_changes.load(Ordering::Acquire)
+    }
+
     /// Metrics of the watch streams.
     #[must_use]
     pub fn watch_metrics(&self) -> WatchMetrics {
@@ -287,7 +296,12 @@ impl ReadHandle {
     /// changed, and the caller must wake the watch streams after unlocking.
     pub(crate) fn publish_auth_version(&self, store: &Store) -> bool {
         let version = store.auth().version();
-        self.inner.gauges.auth_version.swap(version, Ordering::AcqRel) != version
+        let has_changed = self.inner.gauges.auth_version.swap(version, Ordering::AcqRel) != version;
+        // Whoever reads the new count must also read the new version.
+        if has_changed {
+            self.inner.gauges.auth_changes.fetch_add(1, Ordering::AcqRel);
+        }
+        has_changed
     }
 
     pub(crate) fn gauges(&self) -> &Gauges {
