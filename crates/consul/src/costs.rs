@@ -20,7 +20,7 @@ use tokio::net::UdpSocket;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::member::{Caller, Member, work};
-use crate::{Settings, dns, filter, http, leader};
+use crate::{Settings, dns, http, leader};
 use amplification::{Allowance, Draw, Size, Subject, search};
 use fake_member::Fake;
 
@@ -40,9 +40,6 @@ const PARAMETERS: [&str; 8] = [
     "filter=x+in+ServiceTags",
     "filter=Node+matches+%22.{900}%22",
 ];
-
-/// How many values a filter may render. It has a limit of its own, and runs on another thread.
-pub(crate) const FILTER_VALUES_MAX: u64 = (filter::WORK_MAX / filter::VALUE_WORK) as u64;
 
 enum Request {
     /// A method, a path below `/v1/`, and a body.

@@ -11,7 +11,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::Agent;
 use super::fake_site::{Clock, Site, request};
 use crate::costs::amplification::{Allowance, Draw, Size, Subject, search};
-use crate::costs::{FILTER_VALUES_MAX, draw_checks, draw_service, text};
+use crate::costs::{draw_checks, draw_service, text};
 
 const READS: [&str; 5] = [
     "agent/services?",
@@ -83,9 +83,8 @@ impl Subject for LoneAgent {
 
     /// A request copies the units that it changes or shows, which allocates for each of their
     /// values.
-    fn admitted_visits(&self, request: &Request<Bytes>) -> u64 {
-        let is_filtered = request.uri().query().is_some_and(|query| query.contains("filter"));
-        if is_filtered { FILTER_VALUES_MAX } else { self.size().bytes / 16 }
+    fn admitted_visits(&self, _request: &Request<Bytes>) -> u64 {
+        self.size().bytes / 16
     }
 
     fn limiter(&self) -> &Limiter {

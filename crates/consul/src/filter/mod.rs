@@ -16,10 +16,10 @@ use crate::error::{Error, Result};
 
 /// The most work of one query's filter, in bytes that are rendered or compared. A simple filter
 /// counts for a few thousand on each instance.
-pub(crate) const WORK_MAX: usize = 1 << 28;
+const WORK_MAX: usize = 1 << 28;
 
 /// The work for a value of JSON, beside its bytes.
-pub(crate) const VALUE_WORK: usize = 32;
+const VALUE_WORK: usize = 32;
 
 /// A parsed expression, with the work that it has done. The default matches everything.
 #[derive(Debug, Default)]
@@ -60,16 +60,16 @@ impl Filter {
     pub(crate) fn retain<T>(
         &self,
         records: &mut Vec<T>,
-        render: impl Fn(&T) -> Value,
+        mut render: impl FnMut(&T) -> Result<Value>,
     ) -> Result<()> {
-        self.retain_if(records, |record| self.matches(std::iter::once_with(|| render(record))))
+        self.retain_if(records, |record| self.matches(std::iter::once(render(record)?)))
     }
 
     /// As [`Filter::retain`], with a function that calls [`Filter::matches`] itself.
     pub(crate) fn retain_if<T>(
         &self,
         records: &mut Vec<T>,
-        matches: impl Fn(&T) -> Result<bool>,
+        matches: impl FnMut(&T) -> Result<bool>,
     ) -> Result<()> {
         if self.expression.is_some() {
             let verdicts: Vec<bool> = records.iter().map(matches).collect::<Result<_>>()?;
@@ -97,6 +97,18 @@ impl Filter {
         let results: Vec<bool> =
             self.terms.iter().zip(results).map(complete).collect::<Result<_>>()?;
         Ok(expression.holds(&results))
+    }
+
+    /// Returns as few of `tags` as give the same result in every term. A term can ask only whether
+    /// a list is empty or has some item, so thousands of tags need not be rendered for each check.
+    pub(crate) fn relevant_tags(&self, tags: &[String]) -> Result<Vec<String>> {
+        let mut relevant: Vec<String> = tags.first().cloned().into_iter().collect();
+        for term in &self.terms {
+            let Test::Contains(wanted) = &term.test else { continue };
+            self.spend(tags.len())?;
+            relevant.extend(tags.iter().find(|tag| *tag == wanted).cloned());
+        }
+        Ok(relevant)
     }
 
     /// The names of the outermost fields that the filter tests.
@@ -196,6 +208,15 @@ mod tests {
             assert_eq!(evaluate(text), Ok(true), "{text}");
             assert_eq!(evaluate(&format!("not ({text})")), Ok(false), "{text}");
         }
+    }
+
+    #[test]
+    fn only_the_first_tag_and_those_that_a_term_names_are_relevant() {
+        let text = "c in Service.Tags or x not in Service.Tags or Service.Tags is empty";
+        let filter = Filter::parse(text, &shapes::HEALTH).unwrap();
+        let tags = ["a", "b", "c", "c", "d"].map(String::from);
+        assert_eq!(filter.relevant_tags(&tags).unwrap(), ["a", "c"]);
+        assert!(filter.relevant_tags(&[]).unwrap().is_empty());
     }
 
     #[test]

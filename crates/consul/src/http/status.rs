@@ -61,7 +61,8 @@ impl Report {
             Report::Members(filter) => {
                 let mut all =
                     Vec::from_iter(cluster.members().iter().map(|own| server(own, datacenter)));
-                Filter::parse(&filter, &shapes::MEMBER)?.retain(&mut all, Value::clone)?;
+                Filter::parse(&filter, &shapes::MEMBER)?
+                    .retain(&mut all, |member| Ok(member.clone()))?;
                 all.into()
             }
             Report::Version => version(),

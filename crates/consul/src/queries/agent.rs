@@ -119,8 +119,11 @@ fn render_services(
     mut instances: Vec<&Instance>,
     datacenter: &str,
 ) -> Result<Page> {
-    let fields = |instance: &&Instance| json::agent_instance(instance, datacenter);
-    filter.retain(&mut instances, fields)?;
+    filter.retain(&mut instances, |instance| {
+        Ok(json::agent_instance(instance, &filter.relevant_tags(&instance.tags)?, datacenter))
+    })?;
+
+    let fields = |instance: &Instance| json::agent_instance(instance, &instance.tags, datacenter);
     render(count, &Object(instances.iter().map(|instance| (&instance.id, fields(instance)))))
 }
 
@@ -145,7 +148,7 @@ fn render_service(
     content_hash: i64,
     datacenter: &str,
 ) -> Result<Page> {
-    let mut fields = json::agent_instance(instance, datacenter);
+    let mut fields = json::agent_instance(instance, &instance.tags, datacenter);
     fields["ContentHash"] = content_hash.to_string().into();
     render(count, &fields)
 }
@@ -163,7 +166,7 @@ fn render_checks(
     filter: &Filter,
     mut shown: Vec<ShownCheck>,
 ) -> Result<Page> {
-    filter.retain(&mut shown, ShownCheck::render)?;
+    ShownCheck::retain_matching(&mut shown, filter)?;
     render(count, &Object(shown.iter().map(|shown| (&shown.check.id, shown))))
 }
 
@@ -258,7 +261,7 @@ fn render_health(
     let mut reports = found.iter().map(|(instance, health, checks)| Report {
         aggregated_status: health.name(),
         checks: Array(checks.iter().chain(shared_checks)),
-        service: json::agent_instance(instance, datacenter),
+        service: json::agent_instance(instance, &instance.tags, datacenter),
     });
     let page = match subject {
         Subject::Name(_) => render(count, &Array(reports))?,

@@ -4,7 +4,7 @@
 //! Each query reads no more keys than it needs, because a change of any key that it has read wakes
 //! the clients that block on it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::iter::once_with;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -61,23 +61,25 @@ impl Entry {
         worst_status(&self.checks).max(self.host.status)
     }
 
-    fn rendered_checks(&self) -> impl Iterator<Item = Value> + Clone {
+    /// Renders the checks of the node, and those of the instance with these `tags`.
+    fn rendered_checks(&self, tags: &[String]) -> impl Iterator<Item = Value> + Clone {
         let of_node = self.host.checks.iter().map(|check| json::check(check, &[]));
-        of_node.chain(self.checks.iter().map(|check| json::check(check, &self.instance.tags)))
+        of_node.chain(self.checks.iter().map(|check| json::check(check, tags)))
     }
 
-    /// Renders those parts of the entry in `/v1/health/service/` that `filter` tests.
-    fn parts(&self, filter: &Filter, datacenter: &str) -> impl Iterator<Item = Value> {
+    /// Whether the entry in `/v1/health/service/` matches. Only the tested parts are rendered.
+    fn matches(&self, filter: &Filter, datacenter: &str) -> Result<bool> {
         let tests = |name| filter.fields().any(|field| field == name);
+        let tags = filter.relevant_tags(&self.instance.tags)?;
+
         let node = tests("Node").then(|| json!({"Node": json::node(&self.host.node, datacenter)}));
-        let service = tests("Service").then(|| json!({"Service": json::instance(&self.instance)}));
+        let service =
+            tests("Service").then(|| json!({"Service": json::instance(&self.instance, &tags)}));
         let no_checks =
             (self.checks.is_empty() && self.host.checks.is_empty()).then(|| json!({"Checks": []}));
-        let checks = tests("Checks").then(|| self.rendered_checks()).into_iter().flatten();
-        [node, service, no_checks]
-            .into_iter()
-            .flatten()
-            .chain(checks.map(|check| json!({"Checks": [check]})))
+        let checks = tests("Checks").then(|| self.rendered_checks(&tags)).into_iter().flatten();
+        let checks = checks.map(|check| json!({"Checks": [check]}));
+        filter.matches([node, service, no_checks].into_iter().flatten().chain(checks))
     }
 }
 
@@ -159,10 +161,14 @@ pub(super) fn instances(
     selection: &Selection,
     datacenter: &str,
 ) -> Result<Page> {
-    let render = |entry: &Entry| json::catalog_entry(&entry.instance, &entry.host.node, datacenter);
+    let render = |entry: &Entry, tags: &[String]| {
+        json::catalog_entry(&entry.instance, tags, &entry.host.node, datacenter)
+    };
     let mut entries = select(txn, selection, Checks::Skip)?;
-    filter.retain(&mut entries, render)?;
-    Page::render(txn, &Array(entries.iter().map(render)))
+    filter.retain(&mut entries, |entry| {
+        Ok(render(entry, &filter.relevant_tags(&entry.instance.tags)?))
+    })?;
+    Page::render(txn, &Array(entries.iter().map(|entry| render(entry, &entry.instance.tags))))
 }
 
 /// Answers `/v1/health/service/`.
@@ -182,11 +188,11 @@ pub(super) fn health(
     }
     let mut entries = select(txn, selection, Checks::Read)?;
     entries.retain(|entry| !only_passing || entry.status() == Status::Passing);
-    filter.retain_if(&mut entries, |entry| filter.matches(entry.parts(filter, datacenter)))?;
+    filter.retain_if(&mut entries, |entry| entry.matches(filter, datacenter))?;
     let rendered = entries.iter().map(|entry| Health {
-        checks: Array(entry.rendered_checks()),
+        checks: Array(entry.rendered_checks(&entry.instance.tags)),
         node: json::node(&entry.host.node, datacenter),
-        service: json::instance(&entry.instance),
+        service: json::instance(&entry.instance, &entry.instance.tags),
     });
     Page::render(txn, &Array(rendered))
 }
@@ -215,9 +221,9 @@ pub(super) fn services(
         }
         let node =
             hosts.get(&instance.node).and_then(Option::as_ref).map_or(&no_node, |host| &host.node);
-        if nodes.matches(node)
-            && filter.matches(once_with(|| json::catalog_entry(&instance, node, datacenter)))?
-        {
+        let tags = filter.relevant_tags(&instance.tags)?;
+        let render = || json::catalog_entry(&instance, &tags, node, datacenter);
+        if nodes.matches(node) && filter.matches(once_with(render))? {
             let Instance { service, tags, .. } = instance.value;
             let known = services.entry(service).or_insert_with_key(|name| {
                 kept_bytes += SET_BYTES + name.len();
@@ -245,7 +251,7 @@ pub(super) fn nodes(
             nodes.push(node);
         }
     }
-    filter.retain(&mut nodes, |node| json::node(node, datacenter))?;
+    filter.retain(&mut nodes, |node| Ok(json::node(node, datacenter)))?;
     Page::render(txn, &Array(nodes.iter().map(|node| json::node(node, datacenter))))
 }
 
@@ -282,8 +288,10 @@ pub(super) fn node(
     };
     let node = json::node(&node, datacenter);
     let mut instances = instances_of_node(txn, name)?;
-    filter.retain(&mut instances, json::instance)?;
-    let rendered = instances.iter().map(json::instance);
+    filter.retain(&mut instances, |instance| {
+        Ok(json::instance(instance, &filter.relevant_tags(&instance.tags)?))
+    })?;
+    let rendered = instances.iter().map(|instance| json::instance(instance, &instance.tags));
     if is_by_id {
         let ids = instances.iter().map(|instance| &instance.id);
         return Page::render(txn, &Services { node, services: Object(ids.zip(rendered)) });
@@ -351,7 +359,7 @@ fn render_checks(
     nodes: &NodeFilter,
 ) -> Result<Page> {
     let mut shown = Tags::default().show(txn, checks, nodes)?;
-    filter.retain(&mut shown, ShownCheck::render)?;
+    ShownCheck::retain_matching(&mut shown, filter)?;
     Page::render(txn, &shown)
 }
 
@@ -362,13 +370,21 @@ pub(super) struct ShownCheck {
 }
 
 impl ShownCheck {
-    pub(super) fn render(&self) -> Value {
-        json::check(&self.check, &self.tags)
+    /// Keeps the checks that match `filter`. Each instance's tags are searched only once.
+    pub(super) fn retain_matching(checks: &mut Vec<ShownCheck>, filter: &Filter) -> Result<()> {
+        let mut relevant_tags = BTreeMap::new();
+        filter.retain(checks, |ShownCheck { check, tags }| {
+            let tags = match relevant_tags.entry(tags.as_ptr()) {
+                btree_map::Entry::Occupied(known) => known.into_mut(),
+                btree_map::Entry::Vacant(new) => new.insert(filter.relevant_tags(tags)?),
+            };
+            Ok(json::check(check, tags))
+        })
     }
 }
 
 impl Serialize for ShownCheck {
-    /// Writes what [`ShownCheck::render`] returns, without a copy of each tag for each check.
+    /// Writes what [`json::check`] returns, without a copy of each tag for each check.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (fields, mut map) = (json::check(&self.check, &[]), serializer.serialize_map(None)?);
         for (name, value) in fields.as_object().expect("a check is an object") {

@@ -1,4 +1,6 @@
 //! Renders the stored records as the JSON of Consul's responses.
+//!
+//! An instance's tags are a separate argument, because a filter is shown only some of them.
 
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
@@ -56,27 +58,27 @@ pub(super) fn node(node: &Stored<Node>, datacenter: &str) -> Value {
 }
 
 /// Renders an instance as `/v1/agent/` shows it.
-pub(super) fn agent_instance(instance: &Instance, datacenter: &str) -> Value {
-    let mut fields = instance_fields(instance);
+pub(super) fn agent_instance(instance: &Instance, tags: &[String], datacenter: &str) -> Value {
+    let mut fields = instance_fields(instance, tags);
     fields["Meta"] = json!(instance.meta.clone().unwrap_or_default());
     fields["Datacenter"] = datacenter.into();
     fields
 }
 
 /// Renders an instance for the responses that show its node in a separate object.
-pub(super) fn instance(instance: &Stored<Instance>) -> Value {
-    let mut fields = instance_fields(instance);
+pub(super) fn instance(instance: &Stored<Instance>, tags: &[String]) -> Value {
+    let mut fields = instance_fields(instance, tags);
     fields["Proxy"] = no_proxy();
     fields["Connect"] = json!({});
     with_indexes(fields, instance)
 }
 
 /// Returns the fields that [`instance`] and [`agent_instance`] have in common.
-fn instance_fields(instance: &Instance) -> Value {
+fn instance_fields(instance: &Instance, tags: &[String]) -> Value {
     let mut fields = json!({
         "ID": instance.id,
         "Service": instance.service,
-        "Tags": instance.tags,
+        "Tags": tags,
         "Address": instance.address,
         "Meta": instance.meta,
         "Port": instance.port,
@@ -93,7 +95,12 @@ fn instance_fields(instance: &Instance) -> Value {
 }
 
 /// Renders an instance and its node in one object, as `/v1/catalog/service/` shows them.
-pub(super) fn catalog_entry(instance: &Stored<Instance>, node: &Node, datacenter: &str) -> Value {
+pub(super) fn catalog_entry(
+    instance: &Stored<Instance>,
+    tags: &[String],
+    node: &Node,
+    datacenter: &str,
+) -> Value {
     let mut fields = json!({
         "ID": node.id,
         "Node": node.node,
@@ -104,7 +111,7 @@ pub(super) fn catalog_entry(instance: &Stored<Instance>, node: &Node, datacenter
         "ServiceKind": "",
         "ServiceID": instance.id,
         "ServiceName": instance.service,
-        "ServiceTags": instance.tags,
+        "ServiceTags": tags,
         "ServiceAddress": instance.address,
         "ServiceWeights": instance.weights,
         "ServiceMeta": instance.meta.clone().unwrap_or_default(),
