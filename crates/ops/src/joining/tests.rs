@@ -101,3 +101,22 @@ fn a_new_member_that_knows_no_members_yet_compares_only_lengths() {
     assert_eq!(new.relation_of(&founder), Relation::Behind);
     assert_eq!(new.relation_of(&History { applied: 6, ..founder }), Relation::Ahead);
 }
+
+#[test]
+fn a_member_does_not_start_if_its_admission_cannot_be_saved() {
+    use jangada::identity::{LogStatus, StateRecord};
+    use jangada::net::{MemberInfo, MemberList};
+    use jangada::wal::FileDisk;
+
+    let id = jangada::NodeId(2);
+    let members = vec![MemberInfo { id, is_voter: false, addresses: vec!["m2:1".to_owned()] }];
+    let list = MemberList { cluster: 7, version: 1, member: Some(id), members, keys: [].into() };
+    let mut start = Start::admitted(&list).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let disk = FileDisk::open(directory.path()).unwrap();
+    let record = StateRecord::open(disk, LogStatus::Absent).unwrap();
+
+    directory.close().unwrap();
+    let error = start.keep_joined_members(&record, Some(list)).unwrap_err();
+    assert!(error.to_string().contains("cannot save the member list"), "{error}");
+}
