@@ -23,6 +23,7 @@ use super::event_threads::{self, Offline};
 use super::log_thread;
 use super::metrics::NodeMetrics;
 use super::open::{Opened, OpenedHost};
+use super::peer_log::PeerLog;
 use super::snapshot_thread::{self, SnapshotJob};
 use super::transport::Transport;
 use crate::driver::job::Job;
@@ -87,9 +88,10 @@ impl OpenedHost {
             snapshot_thread::start(disk, record.clone(), mailbox.clone())
                 .map_err(NodeError::System)?;
         let sink = {
-            let moves = moves.clone();
+            let (moves, peer_log) = (moves.clone(), PeerLog::new(has_removed));
             Rc::new(move |event| {
-                transport_event(event, &moves, &has_removed, |event| mailbox.push(event));
+                peer_log.log(&event);
+                transport_event(event, &moves, |event| mailbox.push(event));
             })
         };
         let spent_seeds = record.state().spent_seeds;
@@ -247,7 +249,10 @@ async fn run_loop(
             io.snapshots.send(SnapshotJob::SaveSpentSeeds(seeds)).expect(SNAPSHOT_THREAD_LIVES);
         }
         if let Some(stop_reason) = host.stop_reason() {
-            tracing::error!("{stop_reason}");
+            match stop_reason {
+                StopReason::Removed(_) => tracing::info!("{stop_reason}"),
+                _ => tracing::error!("{stop_reason}"),
+            }
             if let StopReason::ClonedDirectory { .. } = stop_reason {
                 // Only one peer may have recognised the clone, and the others should log it too.
                 io.transport.end(stop_reason.to_string());
@@ -301,37 +306,11 @@ const STOP_LINGER: Duration = Duration::from_millis(500);
 /// How often the transport's counters are copied into the metrics.
 const METRICS_INTERVAL_US: u64 = 1_000_000;
 
-/// Logs an event of the transport, and passes it on to the host.
-fn transport_event(
-    event: TransportEvent,
-    moves: &Moves,
-    has_removed: &dyn Fn(NodeId) -> bool,
-    push: impl Fn(HostEvent),
-) {
-    match &event {
-        TransportEvent::Moved { peer, advertised } => {
-            let Advertised { addresses, replaces } = advertised.clone();
-            moves.insert(*peer, Move { addresses, replaces });
-        }
-        TransportEvent::Up { peer, .. } => tracing::info!(peer = %peer, "peer became active"),
-        // A member stops once it learns of its removal.
-        TransportEvent::Down { peer, .. } if has_removed(*peer) => {}
-        TransportEvent::Down { peer, reason } => {
-            tracing::warn!(peer = %peer, reason = %reason, "peer became inactive");
-        }
-        TransportEvent::ConnectionUp { peer, class: ConnectionClass::Control } => {
-            // etcd's text, for which the start scripts of container images wait.
-            tracing::info!(peer = %peer, "established TCP streaming connection with remote peer");
-        }
-        // Members stay connected to a removed peer for a moment, and its address may already belong
-        // to its successor.
-        TransportEvent::Refused { peer: Some(peer), is_outgoing: true, .. }
-            if has_removed(*peer) => {}
-        TransportEvent::Refused { peer, description, .. } => {
-            let peer = peer.map(|peer| peer.to_string()).unwrap_or_default();
-            tracing::warn!(peer, "{description}");
-        }
-        _ => {}
+/// Passes an event of the transport on to the host.
+fn transport_event(event: TransportEvent, moves: &Moves, push: impl Fn(HostEvent)) {
+    if let TransportEvent::Moved { peer, advertised } = &event {
+        let Advertised { addresses, replaces } = advertised.clone();
+        moves.insert(*peer, Move { addresses, replaces });
     }
     HostEvent::of_transport(event, push);
 }

@@ -30,6 +30,7 @@ mod metrics;
 mod node;
 mod open;
 mod open_log;
+mod peer_log;
 mod pool;
 mod restore;
 mod snapshot_thread;

@@ -11,6 +11,10 @@ use crate::handshake::RefusalCode;
 /// The most remembered rejections. Beyond this, all are forgotten, so some are repeated early.
 const REMEMBERED_MAX: usize = 256;
 
+/// How long a member must stay unknown before that is reported. The members learn of a new one at
+/// different moments, so a healthy addition causes some rejections too.
+const UNKNOWN_GRACE: Duration = Duration::from_secs(1);
+
 /// What makes two rejections the same for the rate limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct RefusalKey {
@@ -31,15 +35,24 @@ pub(super) enum By {
 pub(super) struct Refusals {
     interval: Duration,
     reported: BTreeMap<RefusalKey, Instant>,
+    /// When a member was first rejected as unknown, since a peer was last accepted.
+    unknown_since: Option<Instant>,
 }
 
 impl Refusals {
     pub(super) fn new(interval: Duration) -> Refusals {
-        Refusals { interval, reported: BTreeMap::new() }
+        Refusals { interval, reported: BTreeMap::new(), unknown_since: None }
     }
 
     /// Whether to report this rejection at `now`. If so, records it as reported.
     pub(super) fn should_report(&mut self, key: RefusalKey, now: Instant) -> bool {
+        if key.code == RefusalCode::UnknownMember {
+            let since = *self.unknown_since.get_or_insert(now);
+            if now.duration_since(since) < UNKNOWN_GRACE {
+                return false;
+            }
+        }
+
         if let Some(last) = self.reported.get(&key)
             && now.duration_since(*last) < self.interval
         {
@@ -55,6 +68,7 @@ impl Refusals {
     /// The peer was accepted, so its next rejection is reported again.
     pub(super) fn forget(&mut self, peer: NodeId) {
         self.reported.retain(|key, _| key.peer != Some(peer));
+        self.unknown_since = None;
     }
 }
 
@@ -73,6 +87,19 @@ mod tests {
         assert!(refusals.should_report(key, start + Duration::from_secs(60)));
         refusals.forget(NodeId(2));
         assert!(refusals.should_report(key, start + Duration::from_secs(61)));
+    }
+
+    #[test]
+    fn an_unknown_member_is_reported_only_if_it_stays_unknown() {
+        let mut refusals = Refusals::new(Duration::from_secs(60));
+        let start = Instant::now();
+        let key = RefusalKey { peer: None, by: By::Us, code: RefusalCode::UnknownMember };
+        assert!(!refusals.should_report(key, start));
+        refusals.forget(NodeId(4));
+
+        let later = start + Duration::from_secs(600);
+        assert!(!refusals.should_report(key, later));
+        assert!(refusals.should_report(key, later + UNKNOWN_GRACE));
     }
 
     #[test]
