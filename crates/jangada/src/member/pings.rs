@@ -21,6 +21,7 @@
 //! root member's [`PingResults`].
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use jangada_net::{PeerMessage, Pong, wire};
@@ -48,7 +49,7 @@ const ROUND_TRIP_RISE_PARTS: u64 = 8;
 
 /// For how many election timeouts a reading of a clock is used. A dead leader's reading thus lasts
 /// until its successor has been elected.
-pub(super) const READING_TIMEOUTS: u64 = 4;
+const READING_TIMEOUTS: u64 = 4;
 
 /// A hosted group with fewer voters goes by the clocks of the root group's voters. Every group
 /// begins with one voter, whose wrong clock would otherwise be a majority.
@@ -56,7 +57,11 @@ const OWN_CLOCKS_MIN: usize = 3;
 
 /// What the pings of a host's root member have found. All members of the host share it.
 #[derive(Debug, Default)]
-pub struct PingResults(Mutex<Results>);
+pub struct PingResults {
+    results: Mutex<Results>,
+    /// How often the root group's voters have changed. Leaders read it for each command.
+    changes_of_root_voters: AtomicU64,
+}
 
 #[derive(Debug, Default)]
 struct Results {
@@ -97,12 +102,15 @@ pub(super) struct Pings {
 
 impl PingResults {
     fn lock(&self) -> MutexGuard<'_, Results> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the root group's new configuration, whose voters vouch for the time of small groups.
     pub(super) fn follow_root(&self, configuration: &Arc<Configuration>) {
-        self.lock().root = Arc::clone(configuration);
+        let before = std::mem::replace(&mut self.lock().root, Arc::clone(configuration));
+        if before.voters != configuration.voters || before.outgoing != configuration.outgoing {
+            self.changes_of_root_voters.fetch_add(1, Ordering::Release);
+        }
     }
 
     /// Counts the entries or proposals in a message from `host`, to whichever group it belongs.
@@ -316,12 +324,21 @@ impl<M: StateMachine> Member<M> {
         self.raft.configuration().voters.iter().filter_map(round_trip_us).max()
     }
 
+    fn goes_by_root_voters(&self) -> bool {
+        self.is_hosted() && self.raft.configuration().voters.len() < OWN_CLOCKS_MIN
+    }
+
+    /// How often the root group's voters have changed, if this member goes by their clocks.
+    pub(super) fn changes_of_root_voters(&self) -> Option<u64> {
+        let changes = &self.pings.results.changes_of_root_voters;
+        self.goes_by_root_voters().then(|| changes.load(Ordering::Acquire))
+    }
+
     /// Compares the wall clocks of the voters, as they are now.
     pub(super) fn compare_clocks(&self) -> Clocks {
         let results = self.pings.results.lock();
         let own = self.raft.configuration();
-        let is_small = self.is_hosted() && own.voters.len() < OWN_CLOCKS_MIN;
-        let configuration = if is_small { &results.root } else { own };
+        let configuration = if self.goes_by_root_voters() { &results.root } else { own };
 
         // After a leap that the root member has yet to notice, all readings may be behind.
         let are_valid = !has_leapt(results.pinged_at, self.now);

@@ -20,7 +20,6 @@
 
 use jangada_raft::{Configuration, NodeId};
 
-use super::pings::READING_TIMEOUTS;
 use super::{Member, Now};
 use crate::machine::StateMachine;
 
@@ -38,11 +37,13 @@ const IDLE_COMPARISON_TIMEOUTS: u64 = 2;
 /// at another member, so no event tells it.
 const POLL_US: u64 = 5_000;
 
-/// Whether the wall clock has gained more than the tolerance on the monotonic clock. Either it was
-/// set, or the machine was suspended, and then all that follows the monotonic clock is behind.
+/// Whether the machine may have been suspended, so that all that follows the monotonic clock is
+/// behind. The wall clock has then gained on the monotonic one, unless it was also set back.
 pub(super) fn has_leapt(before: Now, now: Now) -> bool {
     let elapsed_ms = now.monotonic_us.saturating_sub(before.monotonic_us) / 1000;
-    now.wall_ms.saturating_sub(before.wall_ms) > elapsed_ms + TOLERANCE_MS
+    let has_gained = now.wall_ms.saturating_sub(before.wall_ms) > elapsed_ms + TOLERANCE_MS;
+    let was_set_back = before.wall_ms.saturating_sub(now.wall_ms) > TOLERANCE_MS;
+    has_gained || was_set_back
 }
 
 /// A comparison of the voters' wall clocks. Times are milliseconds since the Unix epoch.
@@ -121,6 +122,8 @@ pub(super) struct ClusterTime {
     clocks: Clocks,
     compared_at: Now,
     certainty: Certainty,
+    /// In a group that goes by the root group's voters: how often those had changed at last sight.
+    changes_of_root_voters: u64,
     /// See [`Status::clock_offset_ms`](super::Status::clock_offset_ms).
     pub(super) offset_ms: i64,
 }
@@ -134,6 +137,7 @@ impl ClusterTime {
             clocks: Clocks::default(),
             compared_at: now,
             certainty: Certainty::Unsure,
+            changes_of_root_voters: 0,
             offset_ms: 0,
         }
     }
@@ -188,11 +192,10 @@ impl ClusterTime {
         self.vouched_us.map(|vouched_us| vouched_us.saturating_add(self.age_us(now)))
     }
 
-    /// Makes a member ask the voters again if it has never found an agreed time, and has not tried
+    /// Makes a member wait for the voters anew if it has found no agreed time, and has not looked
     /// for `idle_us_max`. It may have been paused, and the voters may answer by now.
     fn doubt_after_idling(&mut self, idle_us_max: u64, now: Now) {
-        let has_idled = self.age_us(now) > idle_us_max;
-        if has_idled && self.vouched_us.is_none() && self.certainty == Certainty::Certain {
+        if self.vouched_us.is_none() && self.age_us(now) > idle_us_max {
             self.certainty = Certainty::Unsure;
         }
     }
@@ -227,19 +230,31 @@ impl<M: StateMachine> Member<M> {
     fn follow_clocks(&mut self, age_max_us: u64) {
         if self.time.age_us(self.now) >= age_max_us || has_leapt(self.time.compared_at, self.now) {
             let clocks = self.compare_clocks();
-            let lifetime_us = READING_TIMEOUTS * self.options.election_timeout_us;
-            self.time.doubt_after_idling(lifetime_us, self.now);
+            // A leader that runs is late for a comparison by one heartbeat at most.
+            let idle_us_max = self.idle_comparison_us() + 2 * self.options.heartbeat_interval_us;
+            self.time.doubt_after_idling(idle_us_max, self.now);
             self.time.follow(clocks, self.now);
         }
     }
 
     /// Keeps the estimate up to date, for the day that this member must stamp an entry.
     pub(super) fn tick_time(&mut self) {
-        self.follow_clocks(IDLE_COMPARISON_TIMEOUTS * self.options.election_timeout_us);
+        self.follow_clocks(self.idle_comparison_us());
+    }
+
+    fn idle_comparison_us(&self) -> u64 {
+        IDLE_COMPARISON_TIMEOUTS * self.options.election_timeout_us
     }
 
     /// Compares the clocks as often as a leader that stamps entries must.
     fn refresh_time(&mut self) {
+        if let Some(changes) = self.changes_of_root_voters()
+            && changes != self.time.changes_of_root_voters
+        {
+            self.time.changes_of_root_voters = changes;
+            self.time.voters_changed();
+        }
+
         let is_settled =
             self.time.certainty == Certainty::Certain && self.time.vouched_us.is_some();
         self.follow_clocks(if is_settled { self.options.heartbeat_interval_us } else { 0 });
@@ -352,12 +367,20 @@ mod tests {
         let certainty_after_pause = |clocks: &[Option<u64>]| {
             let mut time = ClusterTime::new(NOON_MS, second(0));
             time.follow(compare(clocks), second(0));
-            time.certainty = Certainty::Certain;
-            time.doubt_after_idling(4_000_000, second(5));
+            time.certainty = Certainty::Waiting { until_us: 1_000_000 };
+            time.doubt_after_idling(2_200_000, second(3));
             time.certainty
         };
         assert_eq!(certainty_after_pause(&[Some(NOON_MS), None, None]), Certainty::Unsure);
-        assert_eq!(certainty_after_pause(&[Some(NOON_MS); 3]), Certainty::Certain);
+        assert_ne!(certainty_after_pause(&[Some(NOON_MS); 3]), Certainty::Unsure);
+    }
+
+    #[test]
+    fn a_suspension_is_suspected_even_if_the_wall_clock_was_set_back_meanwhile() {
+        let at = |wall_ms| Now { monotonic_us: 0, wall_ms };
+        assert!(has_leapt(at(NOON_MS), at(NOON_MS + 9_000)));
+        assert!(has_leapt(at(NOON_MS), at(NOON_MS + 9_000 - HOUR_MS)));
+        assert!(!has_leapt(at(NOON_MS), at(NOON_MS - 1)));
     }
 
     #[test]
