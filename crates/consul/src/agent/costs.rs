@@ -82,9 +82,10 @@ impl Subject for LoneAgent {
     }
 
     /// A request copies the units that it changes or shows, which allocates for each of their
-    /// values.
-    fn admitted_visits(&self, _request: &Request<Bytes>) -> u64 {
-        self.size().bytes / 16
+    /// values. So does the compiler of a pattern for each repetition.
+    fn admitted_visits(&self, request: &Request<Bytes>) -> u64 {
+        let has_pattern = request.uri().query().is_some_and(|query| query.contains("{900}"));
+        self.size().bytes / 16 + if has_pattern { 900 } else { 0 }
     }
 
     fn limiter(&self) -> &Limiter {

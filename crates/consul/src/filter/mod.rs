@@ -29,6 +29,10 @@ pub(crate) struct Filter {
     work: Cell<usize>,
 }
 
+/// For each term, whether it holds for some parts of a record. `None` if they lack its field.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TermResults(Vec<Option<bool>>);
+
 #[derive(Debug)]
 enum Expression {
     /// The term with this number.
@@ -81,8 +85,43 @@ impl Filter {
 
     /// Whether a record matches. Each of its `parts` is an object with some of its fields.
     pub(crate) fn matches(&self, parts: impl Iterator<Item = Value>) -> Result<bool> {
+        self.matches_with(&TermResults::default(), parts)
+    }
+
+    /// Tests `parts` that many records share, such as the node of several instances.
+    pub(crate) fn test_shared(&self, parts: impl Iterator<Item = Value>) -> Result<TermResults> {
+        self.test(TermResults::default(), parts)
+    }
+
+    /// As [`Filter::matches`], for a record whose `shared` parts have been tested.
+    pub(crate) fn matches_with(
+        &self,
+        shared: &TermResults,
+        parts: impl Iterator<Item = Value>,
+    ) -> Result<bool> {
         let Some(expression) = &self.expression else { return Ok(true) };
-        let mut results = vec![None; self.terms.len()];
+        let TermResults(results) = self.test(shared.clone(), parts)?;
+
+        // A term whose field is in no part is tested on a missing value.
+        let complete = |(term, result): (&Term, Option<bool>)| {
+            result.map_or_else(|| self.holds(term, &Value::Null, &[]), Ok)
+        };
+        let results: Vec<bool> =
+            self.terms.iter().zip(results).map(complete).collect::<Result<_>>()?;
+        Ok(expression.holds(&results))
+    }
+
+    /// Adds what `parts` show to the `results` of other parts.
+    fn test(
+        &self,
+        TermResults(mut results): TermResults,
+        parts: impl Iterator<Item = Value>,
+    ) -> Result<TermResults> {
+        if self.terms.is_empty() {
+            return Ok(TermResults::default());
+        }
+
+        results.resize(self.terms.len(), None);
         for part in parts {
             self.spend(work_of(&part) + VALUE_WORK * self.terms.len())?;
             for (term, result) in self.terms.iter().zip(&mut results) {
@@ -91,12 +130,7 @@ impl Filter {
                 }
             }
         }
-        let complete = |(term, result): (&Term, Option<bool>)| {
-            result.map_or_else(|| self.holds(term, &Value::Null, &[]), Ok)
-        };
-        let results: Vec<bool> =
-            self.terms.iter().zip(results).map(complete).collect::<Result<_>>()?;
-        Ok(expression.holds(&results))
+        Ok(TermResults(results))
     }
 
     /// Returns as few of `tags` as give the same result in every term. A term can ask only whether
@@ -114,6 +148,11 @@ impl Filter {
     /// The names of the outermost fields that the filter tests.
     pub(crate) fn fields(&self) -> impl Iterator<Item = &str> {
         self.terms.iter().map(|term| term.selector[0].as_str())
+    }
+
+    /// Whether a term tests the outermost field with this name.
+    pub(crate) fn tests(&self, name: &str) -> bool {
+        self.fields().any(|field| field == name)
     }
 
     /// Whether `term` holds for the field at `path` below `value`.
@@ -208,6 +247,20 @@ mod tests {
             assert_eq!(evaluate(text), Ok(true), "{text}");
             assert_eq!(evaluate(&format!("not ({text})")), Ok(false), "{text}");
         }
+    }
+
+    #[test]
+    fn a_shared_part_counts_for_each_record() {
+        let text = "Checks.Status == warning and Service.ID == a";
+        let filter = Filter::parse(text, &shapes::HEALTH).unwrap();
+        let check = |status| json!({"Checks": [{"Status": status}]});
+        let matches = |of_node, id| {
+            let shared = filter.test_shared([check(of_node)].into_iter()).unwrap();
+            let own = [json!({"Service": {"ID": id}}), check("passing")];
+            filter.matches_with(&shared, own.into_iter()).unwrap()
+        };
+        assert!(matches("warning", "a"));
+        assert!(!matches("warning", "b") && !matches("passing", "a"));
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! the clients that block on it.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
-use std::iter::once_with;
+use std::iter::{once, once_with};
 use std::net::IpAddr;
 use std::rc::Rc;
 
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::json::{Array, Object};
 use super::{NodeFilter, Page, Selection, json};
 use crate::error::Result;
-use crate::filter::Filter;
+use crate::filter::{Filter, TermResults};
 use crate::state::catalog::{all_on_node, may_check};
 use crate::state::paths::{self, CHECKS, Kind, NODES, SERVICES};
 use crate::state::records::{Check, Instance, Node, Status};
@@ -61,26 +61,40 @@ impl Entry {
         worst_status(&self.checks).max(self.host.status)
     }
 
-    /// Renders the checks of the node, and those of the instance with these `tags`.
-    fn rendered_checks(&self, tags: &[String]) -> impl Iterator<Item = Value> + Clone {
-        let of_node = self.host.checks.iter().map(|check| json::check(check, &[]));
-        of_node.chain(self.checks.iter().map(|check| json::check(check, tags)))
+    /// Renders the checks of the instance, with these `tags`.
+    fn own_checks(&self, tags: &[String]) -> impl Iterator<Item = Value> + Clone {
+        self.checks.iter().map(|check| json::check(check, tags))
     }
 
-    /// Whether the entry in `/v1/health/service/` matches. Only the tested parts are rendered.
-    fn matches(&self, filter: &Filter, datacenter: &str) -> Result<bool> {
-        let tests = |name| filter.fields().any(|field| field == name);
-        let tags = filter.relevant_tags(&self.instance.tags)?;
-
-        let node = tests("Node").then(|| json!({"Node": json::node(&self.host.node, datacenter)}));
-        let service =
-            tests("Service").then(|| json!({"Service": json::instance(&self.instance, &tags)}));
+    /// Renders the instance's parts of the entry in `/v1/health/service/`, if `filter` tests them.
+    fn health_parts(&self, filter: &Filter, tags: &[String]) -> impl Iterator<Item = Value> {
+        let service = filter
+            .tests("Service")
+            .then(|| json!({"Service": json::instance(&self.instance, tags)}));
         let no_checks =
             (self.checks.is_empty() && self.host.checks.is_empty()).then(|| json!({"Checks": []}));
-        let checks = tests("Checks").then(|| self.rendered_checks(&tags)).into_iter().flatten();
-        let checks = checks.map(|check| json!({"Checks": [check]}));
-        filter.matches([node, service, no_checks].into_iter().flatten().chain(checks))
+        let checks = filter.tests("Checks").then(|| self.own_checks(tags)).into_iter().flatten();
+        service.into_iter().chain(no_checks).chain(checks.map(|check| json!({"Checks": [check]})))
     }
+}
+
+/// Keeps the entries that match. Entries on one node follow each other, so `test_node` is called
+/// once for each node. `matches` gets its results, and the instance's relevant tags.
+fn retain_entries(
+    entries: &mut Vec<Entry>,
+    filter: &Filter,
+    test_node: impl Fn(&Host) -> Result<TermResults>,
+    matches: impl Fn(&Entry, &TermResults, &[String]) -> Result<bool>,
+) -> Result<()> {
+    let mut host: Option<Rc<Host>> = None;
+    let mut of_node = TermResults::default();
+    filter.retain_if(entries, |entry| {
+        if !host.as_ref().is_some_and(|host| Rc::ptr_eq(host, &entry.host)) {
+            of_node = test_node(&entry.host)?;
+            host = Some(Rc::clone(&entry.host));
+        }
+        matches(entry, &of_node, &filter.relevant_tags(&entry.instance.tags)?)
+    })
 }
 
 /// Returns the worst status of `checks`. Without any, the status is passing.
@@ -97,6 +111,18 @@ pub(super) struct Host {
 }
 
 impl Host {
+    fn rendered_checks(&self) -> impl Iterator<Item = Value> + Clone {
+        self.checks.iter().map(|check| json::check(check, &[]))
+    }
+
+    /// Renders the node's parts of an entry in `/v1/health/service/`, if `filter` tests them.
+    fn health_parts(&self, filter: &Filter, datacenter: &str) -> impl Iterator<Item = Value> {
+        let node =
+            filter.tests("Node").then(|| json!({"Node": json::node(&self.node, datacenter)}));
+        let checks = filter.tests("Checks").then(|| self.rendered_checks()).into_iter().flatten();
+        node.into_iter().chain(checks.map(|check| json!({"Checks": [check]})))
+    }
+
     /// Reads a node. A user who may not read the node gets only its name and its address, without
     /// which the instances on it could not be reached.
     fn read(txn: &mut Transaction<'_>, name: &str, wanted: Checks) -> Result<Option<Rc<Host>>> {
@@ -161,14 +187,18 @@ pub(super) fn instances(
     selection: &Selection,
     datacenter: &str,
 ) -> Result<Page> {
-    let render = |entry: &Entry, tags: &[String]| {
-        json::catalog_entry(&entry.instance, tags, &entry.host.node, datacenter)
-    };
     let mut entries = select(txn, selection, Checks::Skip)?;
-    filter.retain(&mut entries, |entry| {
-        Ok(render(entry, &filter.relevant_tags(&entry.instance.tags)?))
-    })?;
-    Page::render(txn, &Array(entries.iter().map(|entry| render(entry, &entry.instance.tags))))
+    retain_entries(
+        &mut entries,
+        filter,
+        |host| filter.test_shared(once(json::catalog_node(&host.node, datacenter))),
+        |entry, of_node, tags| {
+            filter.matches_with(of_node, once(json::catalog_instance(&entry.instance, tags)))
+        },
+    )?;
+
+    let render = |entry: &Entry| json::catalog_entry(&entry.instance, &entry.host.node, datacenter);
+    Page::render(txn, &Array(entries.iter().map(render)))
 }
 
 /// Answers `/v1/health/service/`.
@@ -188,9 +218,15 @@ pub(super) fn health(
     }
     let mut entries = select(txn, selection, Checks::Read)?;
     entries.retain(|entry| !only_passing || entry.status() == Status::Passing);
-    filter.retain_if(&mut entries, |entry| entry.matches(filter, datacenter))?;
+    retain_entries(
+        &mut entries,
+        filter,
+        |host| filter.test_shared(host.health_parts(filter, datacenter)),
+        |entry, of_node, tags| filter.matches_with(of_node, entry.health_parts(filter, tags)),
+    )?;
+
     let rendered = entries.iter().map(|entry| Health {
-        checks: Array(entry.rendered_checks(&entry.instance.tags)),
+        checks: Array(entry.host.rendered_checks().chain(entry.own_checks(&entry.instance.tags))),
         node: json::node(&entry.host.node, datacenter),
         service: json::instance(&entry.instance, &entry.instance.tags),
     });
@@ -205,25 +241,32 @@ pub(super) fn services(
     datacenter: &str,
 ) -> Result<Page> {
     let mut services = BTreeMap::<String, BTreeSet<String>>::new();
-    let mut hosts = BTreeMap::new();
+    // For each node: whether it matches `nodes`, and the filter's results on its fields.
+    let mut tested_nodes = BTreeMap::new();
     let reads_nodes =
         !nodes.0.is_empty() || filter.fields().any(|field| !field.starts_with("Service"));
+    let untested = (true, TermResults::default());
     let no_node = Node::default();
+
     // The answer is small even for a large catalog, whose instances need not fit into memory.
     txn.for_each_record::<Instance>(SERVICES, |txn, instance| {
         if !may_read(txn, &instance)? {
             return Ok(0);
         }
+
         let mut kept_bytes = 0;
-        if reads_nodes && !hosts.contains_key(&instance.node) {
-            kept_bytes += TEXT_BYTES + instance.node.len();
-            hosts.insert(instance.node.clone(), Host::read(txn, &instance.node, Checks::Skip)?);
+        if reads_nodes && !tested_nodes.contains_key(&instance.node) {
+            kept_bytes += 2 * TEXT_BYTES + instance.node.len() + filter.fields().count();
+            let host = Host::read(txn, &instance.node, Checks::Skip)?;
+            let node = host.as_ref().map_or(&no_node, |host| &host.node);
+            let results = filter.test_shared(once_with(|| json::catalog_node(node, datacenter)))?;
+            tested_nodes.insert(instance.node.clone(), (nodes.matches(node), results));
         }
-        let node =
-            hosts.get(&instance.node).and_then(Option::as_ref).map_or(&no_node, |host| &host.node);
+
+        let (is_on_wanted_node, of_node) = tested_nodes.get(&instance.node).unwrap_or(&untested);
         let tags = filter.relevant_tags(&instance.tags)?;
-        let render = || json::catalog_entry(&instance, &tags, node, datacenter);
-        if nodes.matches(node) && filter.matches(once_with(render))? {
+        let own = once_with(|| json::catalog_instance(&instance, &tags));
+        if *is_on_wanted_node && filter.matches_with(of_node, own)? {
             let Instance { service, tags, .. } = instance.value;
             let known = services.entry(service).or_insert_with_key(|name| {
                 kept_bytes += SET_BYTES + name.len();

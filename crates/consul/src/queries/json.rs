@@ -95,19 +95,31 @@ fn instance_fields(instance: &Instance, tags: &[String]) -> Value {
 }
 
 /// Renders an instance and its node in one object, as `/v1/catalog/service/` shows them.
-pub(super) fn catalog_entry(
-    instance: &Stored<Instance>,
-    tags: &[String],
-    node: &Node,
-    datacenter: &str,
-) -> Value {
-    let mut fields = json!({
+pub(super) fn catalog_entry(instance: &Stored<Instance>, node: &Node, datacenter: &str) -> Value {
+    let mut fields = catalog_node(node, datacenter);
+    if let (Value::Object(all), Value::Object(own)) =
+        (&mut fields, catalog_instance(instance, &instance.tags))
+    {
+        all.extend(own);
+    }
+    fields
+}
+
+/// Renders the node's fields of a [`catalog_entry`].
+pub(super) fn catalog_node(node: &Node, datacenter: &str) -> Value {
+    json!({
         "ID": node.id,
         "Node": node.node,
         "Address": node.address,
         "Datacenter": datacenter,
         "TaggedAddresses": node.tagged_addresses,
         "NodeMeta": node.meta,
+    })
+}
+
+/// Renders the instance's fields of a [`catalog_entry`].
+pub(super) fn catalog_instance(instance: &Stored<Instance>, tags: &[String]) -> Value {
+    let mut fields = json!({
         "ServiceKind": "",
         "ServiceID": instance.id,
         "ServiceName": instance.service,
