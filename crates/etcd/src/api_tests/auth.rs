@@ -220,8 +220,11 @@ async fn a_long_read_that_fails_after_permissions_have_changed_hides_its_error()
     let enable = AuthCommand::Enable { key: TokenKey([1; TOKEN_KEY_BYTES]) };
 
     // The read may have taken its state while authentication was enabled.
+    let revision = jangada_store::MemberApi::store(&server.fake).read().auth().revision();
+    let root = jangada_kv::auth::AuthInfo { user: "root".into(), revision };
+    let disable = Command::Authenticated(root, Command::Auth(AuthCommand::Disable).into());
     server.fake.apply_meanwhile(Command::Auth(enable.clone()));
-    server.fake.apply_meanwhile(Command::Auth(AuthCommand::Disable));
+    server.fake.apply_meanwhile(disable);
     assert_refused(kv.txn(txn.clone()).await, E::AuthOldRevision);
 
     server.fake.apply_meanwhile(Command::Auth(enable));

@@ -1,7 +1,7 @@
 //! Logs the events of the transport.
 //!
-//! A removed member stops as soon as it has applied its removal, which the others may apply a moment
-//! later. So the loss of a peer is logged after a delay, and only if that peer is still a member.
+//! A removed member stops as soon as it has applied its removal, which the others may apply a
+//! moment later. So the loss of a peer is logged after a delay, and only if it is still a member.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -120,9 +120,10 @@ fn an_unknown_member_is_introduced_by_a_peer() {
         one.until_open(2, 1).await;
         let three = start(3, vec![peer(1, one_at), peer(2, two_at)], three);
         // Only the dialer itself advertises this address, so it is not dialled.
-        three.until_refused("does not know member 3").await;
         one.until_open(3, 1).await;
         three.until_open(1, 1).await;
+        let stats = three.transport.stats();
+        assert!(stats.iter().any(|own| own.peer == NodeId(1) && own.refusals > 0), "{stats:?}");
         three.send(1, &heartbeat(1)).expect("its connections are open");
         one.until_received(3, ConnectionClass::Control, 1).await;
     });
