@@ -279,7 +279,7 @@ mutants:
   prints: keys_of_leases_are_not_judged
   edits:
   - file: crates/kv/src/auth/authorize.rs
-    before: keys.map_or(Ok(()), |keys| self.auth.permit_keys(auth_info, verb, keys))
+    before: self.auth.permit_keys(auth_info, verb, keys)
     after: Ok(())
 
 - name: commands_are_not_judged_when_applied

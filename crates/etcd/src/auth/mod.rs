@@ -129,7 +129,10 @@ impl Authorized {
     /// The status for a read that has failed with `error`. That error also shows something of the
     /// store, so it is returned only if the permission [still holds](Authorized::still_holds).
     pub(crate) fn confirm(self, store: &ReadHandle, error: tonic::Status) -> tonic::Status {
-        self.still_holds(store).map_or_else(Into::into, |()| error)
+        match self.still_holds(store) {
+            Ok(()) => error,
+            Err(changed) => changed.into(),
+        }
     }
 }
 
@@ -166,16 +169,17 @@ impl Guard {
     ) -> Result<Option<AuthInfo>, ApiError> {
         if credentials.token().is_some() {
             self.know_time(api).await?;
+            // Authentication may have been disabled during the wait.
             if !api.store().is_auth_enabled() {
                 return Ok(None);
             }
         }
+
         let identified = self.identify_now(api, credentials);
-        let is_forged =
-            |jwt: &Jwt| credentials.token().is_some_and(|token| jwt.read(token).is_none());
-        if identified.is_ok() || matches!(&self.tokens, Tokens::Jwt(jwt) if is_forged(jwt)) {
+        if identified.is_ok() || self.has_invalid_jwt(credentials) {
             return identified.map(Some);
         }
+
         // This member may not have applied yet what makes the token valid. Until it can tell, it
         // must not reject the token, or the client would discard it.
         api.read_barrier().await?;
@@ -183,10 +187,20 @@ impl Guard {
             // Its issuer may follow a new leader whose time is behind.
             api.renew_time().await?;
         }
-        match self.identify_now(api, credentials) {
-            _ if !api.store().is_auth_enabled() => Ok(None),
-            identified => identified.map(Some),
+
+        // This answer is final, unless authentication was disabled meanwhile.
+        let identified = self.identify_now(api, credentials);
+        if !api.store().is_auth_enabled() {
+            return Ok(None);
         }
+        identified.map(Some)
+    }
+
+    /// Whether the token is a JWT that is forged or has expired. That does not depend on this
+    /// member's state, so a read index cannot change it.
+    fn has_invalid_jwt(&self, credentials: Credentials<'_>) -> bool {
+        let Tokens::Jwt(jwt) = &self.tokens else { return false };
+        credentials.token().is_some_and(|token| jwt.read(token).is_none())
     }
 
     /// Waits until this member can tell a token's age. A failure does not mean that the token is
@@ -205,19 +219,21 @@ impl Guard {
         api: &B,
         credentials: Credentials<'_>,
     ) -> Result<AuthInfo, ApiError> {
+        // A token decides alone. An invalid one does not fall back to the certificate.
         if let Some(token) = credentials.token() {
             return self.read_token(api, token).ok_or(ApiError::InvalidAuthToken);
         }
-        match credentials
-            .common_name
-            .filter(|_| self.certificates && !is_from_gateway(credentials.headers))
+
+        // Through etcd's gateway, the certificate is the gateway's, not the user's.
+        if let Some(name) = credentials.common_name
+            && self.certificates
+            && !is_from_gateway(credentials.headers)
         {
-            Some(name) => {
-                let revision = api.store().read().auth().revision();
-                Ok(AuthInfo { user: name.to_owned(), revision })
-            }
-            None => Ok(AuthInfo::anonymous()),
+            let revision = api.store().read().auth().revision();
+            return Ok(AuthInfo { user: name.to_owned(), revision });
         }
+
+        Ok(AuthInfo::anonymous())
     }
 
     /// Whether authentication is enabled and this member's state does not confirm the credentials.
@@ -231,8 +247,13 @@ impl Guard {
         api: &B,
         credentials: Credentials<'_>,
     ) -> Option<AuthInfo> {
-        let identified = api.store().is_auth_enabled().then(|| self.identify_now(api, credentials));
-        identified?.ok().filter(|user| !user.is_anonymous())
+        if !api.store().is_auth_enabled() {
+            return None;
+        }
+        match self.identify_now(api, credentials) {
+            Ok(user) if !user.is_anonymous() => Some(user),
+            Ok(_) | Err(_) => None,
+        }
     }
 
     /// Whether checking a token is CPU-intensive.
@@ -272,11 +293,13 @@ impl Guard {
     ) -> Result<(String, i64), TokenIssueError> {
         let guard = api.store().read();
         let auth = guard.auth();
-        let now = auth.users().get(user).filter(|_| auth.is_enabled());
-        if now.map(|now| now.generation) != Some(generation) {
+        let is_unchanged = auth.users().get(user).is_some_and(|user| user.generation == generation);
+        if !auth.is_enabled() || !is_unchanged {
             return Err(TokenIssueError::Changed);
         }
-        let (revision, auth_revision) = (guard.revision(), auth.revision());
+
+        let revision = guard.revision();
+        let auth_revision = auth.revision();
         let token = match &self.tokens {
             Tokens::Simple(tokens) => {
                 tokens.issue(auth, api.time_ms(), user).ok_or(TokenIssueError::WithoutKey)?
@@ -299,17 +322,20 @@ impl Guard {
     ) -> Result<(), ApiError> {
         let row = method.description();
         let access = match row.needs {
-            // Watchers are authorised without waiting for a read index.
+            // Each watcher is authorised later, when the stream cannot wait. So this member must
+            // be able to tell the token's age before the stream begins.
             Needs::PerWatcher => {
-                return match credentials.token().filter(|_| api.store().is_auth_enabled()) {
-                    Some(_) => Box::pin(self.know_time(api)).await,
-                    None => Ok(()),
-                };
+                if credentials.token().is_some() && api.store().is_auth_enabled() {
+                    return Box::pin(self.know_time(api)).await;
+                }
+                return Ok(());
             }
             Needs::Nothing | Needs::Password | Needs::Later => return Ok(()),
             Needs::Known => Access::Known,
             Needs::Root => Access::Root,
         };
+
+        // A member that lags may still know a user who was deleted.
         let needs_read_index = match row.read_index {
             ReadIndex::OnRefusal => false,
             ReadIndex::Always => true,
@@ -346,6 +372,7 @@ impl Guard {
         is_small: bool,
     ) -> Result<(), ApiError> {
         match method.description().needs {
+            // These methods take no credentials, so only the size limits what a stranger sends.
             Needs::Nothing | Needs::Password if is_small => return Ok(()),
             Needs::Nothing => return Err(ApiError::RequestTooLarge),
             Needs::Password => return Err(ApiError::AuthFailed),
@@ -353,6 +380,8 @@ impl Guard {
             Needs::PerWatcher if is_small => return Ok(()),
             Needs::PerWatcher | Needs::Later | Needs::Known | Needs::Root => {}
         }
+
+        // An invalid token fails here, whatever the size. The permissions are checked later.
         match self.caller(api, credentials).await? {
             Some(auth_info) if !is_small && auth_info.is_anonymous() => Err(ApiError::UserEmpty),
             _ => Ok(()),
@@ -367,10 +396,14 @@ impl Guard {
         credentials: Credentials<'_>,
         access: Access<'_>,
     ) -> Result<Authorized, ApiError> {
+        // The count is read first. If authentication is enabled right after the check below, the
+        // count then differs, and the read is rejected.
         let changes = api.store().auth_changes();
         if !api.store().is_auth_enabled() {
             return Ok(Authorized(changes));
         }
+
+        // Boxed, so that this case does not enlarge every call's future.
         Box::pin(self.authorize_caller(api, credentials, access))
             .await
             .map(|(_, authorized)| authorized)
@@ -391,6 +424,7 @@ impl Guard {
                 false => Ok((None, Authorized(changes))),
             };
         };
+
         let guard = api.store().read();
         guard.permit(&auth_info, access)?;
         // No command is applied while the read guard is held.
@@ -434,8 +468,7 @@ impl Guard {
     }
 }
 
-/// Whether etcd's gateway has forwarded the call. Through etcd's gateway, the certificate is the
-/// gateway's, not the user's.
+/// Whether etcd's gateway has forwarded the call.
 fn is_from_gateway(headers: &HeaderMap) -> bool {
     headers.contains_key("grpcgateway-accept")
 }

@@ -89,6 +89,8 @@ impl OpenCall {
         if !api.store().is_auth_enabled() {
             return Ok(None);
         }
+
+        // The credentials are read only if the call has no user yet, so it outlives its token.
         let auth_info = match self.auth_info.take() {
             Some(auth_info) => auth_info,
             None => guard.identify_now(api, self.credentials.borrow())?,
@@ -96,17 +98,22 @@ impl OpenCall {
         if auth_info.is_anonymous() {
             return Err(ApiError::UserEmpty);
         }
-        let by_token = self.credentials.borrow().token().is_some();
-        let guard = api.store().read();
-        let auth = guard.auth();
-        let is_same = match by_token {
-            true => auth.knows(&auth_info),
-            // A certificate survives a change of password.
-            false => auth.users().contains_key(&auth_info.user),
-        };
-        if auth.is_enabled() && !is_same {
-            return Err(if by_token { ApiError::InvalidAuthToken } else { ApiError::UserNotFound });
+
+        let has_token = self.credentials.borrow().token().is_some();
+        let store = api.store().read();
+        let auth = store.auth();
+        // Authentication may have been disabled since the check above.
+        if auth.is_enabled() {
+            if has_token && !auth.knows(&auth_info) {
+                return Err(ApiError::InvalidAuthToken);
+            }
+            // A certificate survives a change of password, so its user only has to exist.
+            if !has_token && !auth.users().contains_key(&auth_info.user) {
+                return Err(ApiError::UserNotFound);
+            }
         }
+
+        // The user is still the same, so the current roles apply to the call.
         let auth_info = AuthInfo { revision: auth.revision(), ..auth_info };
         self.auth_info = Some(auth_info.clone());
         Ok(Some(auth_info))
@@ -125,7 +132,10 @@ impl OpenCall {
             let version = store.auth_version();
             if let Some(auth_info) = self.identify(guard, api).map_err(ended)? {
                 match store.read().permit(&auth_info, access).map_err(ApiError::from) {
-                    Ok(()) | Err(ApiError::AuthOldRevision | ApiError::UserNotFound) => {}
+                    Ok(()) => {}
+                    // Users or roles have changed since `identify`. So `version` is out of date,
+                    // and the loop checks again.
+                    Err(ApiError::AuthOldRevision | ApiError::UserNotFound) => {}
                     Err(error) => return Err(error.into()),
                 }
             }

@@ -52,7 +52,9 @@ impl Passwords {
         if password.len() > PASSWORD_BYTES_MAX {
             return Err(Status::unknown(TOO_LONG));
         }
-        let (cost, mut salt) = (self.cost, Salt::default());
+
+        let cost = self.cost;
+        let mut salt = Salt::default();
         api.draw_secret(&mut salt).map_err(random_source_failed)?;
         self.work(api, requester, move || bcrypt_hash(&password, cost, salt)).await?
     }

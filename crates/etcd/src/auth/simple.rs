@@ -83,19 +83,23 @@ impl SimpleTokens {
         token: &[u8],
     ) -> Result<AuthInfo, TokenError> {
         let (tag, issued_ms, user) = verify(auth, token).ok_or(TokenError::Invalid)?;
-        if !self.is_fresh(tag, issued_ms, now_ms) {
+        let is_fresh = self.use_if_fresh(tag, issued_ms, now_ms);
+        if !is_fresh {
             return Err(TokenError::Expired);
         }
         Ok(AuthInfo { user, revision: auth.revision() })
     }
 
-    /// Whether the token was created or used within its lifetime. If so, records this use.
-    fn is_fresh(&self, tag: Tag, issued_ms: u64, now_ms: u64) -> bool {
+    /// Returns whether the token was created or used within its lifetime. If so, records this use.
+    fn use_if_fresh(&self, tag: Tag, issued_ms: u64, now_ms: u64) -> bool {
         let mut uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = |at_ms: u64| now_ms <= at_ms.saturating_add(self.ttl_ms);
         if !fresh(issued_ms) && !uses.get(&tag).copied().is_some_and(fresh) {
             return false;
         }
+
+        // A full table drops the expired uses. If it stays full, the token is accepted, but this
+        // use does not extend its lifetime (invariant 2).
         if uses.len() >= USES_MAX && !uses.contains_key(&tag) {
             uses.retain(|_, at_ms| fresh(*at_ms));
             if uses.len() >= USES_MAX {
@@ -113,16 +117,30 @@ fn verify(auth: &Auth, token: &[u8]) -> Option<(Tag, u64, String)> {
     if token.len() > TOKEN_CHARACTERS_MAX {
         return None;
     }
+
+    // Nothing in the token is believed before its tag is. The comparison takes constant time, so
+    // that its duration does not reveal how much of a guessed tag is right.
     let bytes = BASE64.decode(token).ok()?;
-    let (signed, presented) = bytes.split_at_checked(bytes.len().checked_sub(TAG_BYTES)?)?;
-    let own = tag(auth, signed)?;
-    bool::from(own.ct_eq(presented)).then_some(())?;
+    let (signed, presented_tag) = bytes.split_at_checked(bytes.len().checked_sub(TAG_BYTES)?)?;
+    let expected_tag = tag(auth, signed)?;
+    if !bool::from(expected_tag.ct_eq(presented_tag)) {
+        return None;
+    }
+
     let (head, user) = signed.split_at_checked(HEAD_BYTES)?;
-    let number = |at: usize| head[at..at + 8].try_into().map(u64::from_le_bytes).ok();
-    let (issued_ms, generation) = (number(1)?, number(9)?);
-    let user = std::str::from_utf8(user).ok().filter(|_| head[0] == FORMAT_VERSION)?;
-    let is_current = auth.users().get(user)?.generation == generation;
-    is_current.then(|| (own, issued_ms, user.to_owned()))
+    if head[0] != FORMAT_VERSION {
+        return None;
+    }
+    let number_at = |at: usize| head[at..at + 8].try_into().map(u64::from_le_bytes).ok();
+    let issued_ms = number_at(1)?;
+    let generation = number_at(9)?;
+    let user = std::str::from_utf8(user).ok()?;
+
+    // The generation changes with the password, and when a deleted user is added again.
+    if auth.users().get(user)?.generation != generation {
+        return None;
+    }
+    Some((expected_tag, issued_ms, user.to_owned()))
 }
 
 fn tag(auth: &Auth, signed: &[u8]) -> Option<Tag> {

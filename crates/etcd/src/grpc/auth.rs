@@ -208,6 +208,7 @@ fn permission(permission: authpb::Permission) -> Result<Permission, ApiError> {
         authpb::permission::Type::Write => PermissionKind::Write,
         authpb::permission::Type::Readwrite => PermissionKind::ReadWrite,
     };
+    // `perm_type()` turns a number that it does not know into `Read`.
     if permission.perm_type != kind as i32 {
         return Err(ApiError::InvalidAuthManagement);
     }
@@ -228,8 +229,10 @@ pub(crate) async fn authenticate<B: MemberApi>(
     }
     let pb::AuthenticateRequest { name, password } = decode(context, message).await?.message;
     let requester = Requester { remote: credentials.remote, user: &name };
+
     for _ in 0..LOGIN_ATTEMPTS_MAX {
         kv::barrier(context).await?;
+        // Both are `None` for an unknown user.
         let (generation, hash) = {
             let guard = context.api.store().read();
             if !guard.auth().is_enabled() {
@@ -238,16 +241,17 @@ pub(crate) async fn authenticate<B: MemberApi>(
             let user = guard.auth().users().get(&name);
             user.map(|user| (user.generation, user.password.clone())).unzip()
         };
+
+        // An unknown user's password is hashed too, so that the refusal takes as long.
         let passwords = &context.guard.passwords;
-        let is_valid = passwords.verify(&context.api, requester, password.clone(), hash);
-        let is_valid = is_valid.await?;
-        let Some(generation) = generation.filter(|_| is_valid) else {
+        let is_valid = passwords.verify(&context.api, requester, password.clone(), hash).await?;
+        let generation = match generation {
+            Some(generation) if is_valid => generation,
+            Some(_) => return Err(refuse_login(credentials, &name)),
             // An unknown user name may be a mistyped password, so it is not logged.
-            let user_name = if generation.is_some() { &name } else { "" };
-            let remote = credentials.remote.map(|remote| remote.to_string()).unwrap_or_default();
-            tracing::info!(remote, user_name, "invalid user name or password");
-            return Err(ApiError::AuthFailed.into());
+            None => return Err(refuse_login(credentials, "")),
         };
+
         context.guard.know_time(&context.api).await?;
         match context.guard.issue(&context.api, &name, generation) {
             Ok((token, revision)) => {
@@ -255,6 +259,7 @@ pub(crate) async fn authenticate<B: MemberApi>(
                 let header = Some(header(&context.api, revision));
                 return framing::encode(&pb::AuthenticateResponse { header, token });
             }
+            // The password that was verified may no longer be the user's.
             Err(TokenIssueError::Changed) => {}
             // Users restored from an etcd snapshot come without a key.
             Err(TokenIssueError::WithoutKey) => {
@@ -264,6 +269,13 @@ pub(crate) async fn authenticate<B: MemberApi>(
         }
     }
     Err(ApiError::AuthOldRevision.into())
+}
+
+/// Logs a failed login, and returns its status.
+fn refuse_login(credentials: Credentials<'_>, user_name: &str) -> Status {
+    let remote = credentials.remote.map(|remote| remote.to_string()).unwrap_or_default();
+    tracing::info!(remote, user_name, "invalid user name or password");
+    ApiError::AuthFailed.into()
 }
 
 /// Waits for a read index, then reads users or roles from the state that has authorised the read.
@@ -296,6 +308,7 @@ pub(crate) async fn status<B: MemberApi>(
     } else {
         // Since etcd 3.7, a client may ask whether it has to log in.
         kv::barrier(context).await?;
+        // That needs no permission, but an invalid token is still rejected.
         context.guard.caller(&context.api, credentials).await?;
         Some(header(&context.api, context.api.store().read().revision()))
     };

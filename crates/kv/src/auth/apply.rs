@@ -49,6 +49,8 @@ impl Auth {
         if settings.enabled && settings.key.is_some() {
             return Ok(Vec::new());
         }
+
+        // Without `root`, nobody could manage users or disable authentication again.
         let root = self.users.get(ROOT_USER).ok_or(KvError::RootUserNotExist)?;
         if !root.is_root() {
             return Err(KvError::RootRoleNotExist);
@@ -86,6 +88,7 @@ impl Auth {
         if !user.no_password {
             user.password = password;
         }
+        // A new generation invalidates the user's tokens.
         user.generation = self.next_revision();
         self.with_next_revision(AuthRow::User(name, user))
     }
@@ -96,7 +99,8 @@ impl Auth {
         if role != ROOT_ROLE {
             self.role(&role)?;
         }
-        if !user.roles.insert(role) {
+        let is_new = user.roles.insert(role);
+        if !is_new {
             return Ok(Vec::new());
         }
         self.with_next_revision(AuthRow::User(name, user))
@@ -107,7 +111,8 @@ impl Auth {
             return Err(KvError::InvalidAuthManagement);
         }
         let mut user = self.user(&name)?.clone();
-        if !user.roles.remove(role) {
+        let was_granted = user.roles.remove(role);
+        if !was_granted {
             return Err(KvError::RoleNotGranted);
         }
         self.with_next_revision(AuthRow::User(name, user))
@@ -132,6 +137,8 @@ impl Auth {
             return Err(KvError::InvalidAuthManagement);
         }
         self.role(&role)?;
+
+        // Its holders lose the role, so that they do not get a later role of the same name.
         let mut rows = Vec::new();
         for (name, user) in self.users.iter().filter(|(_, user)| user.roles.contains(&role)) {
             let mut user = user.clone();
@@ -151,6 +158,7 @@ impl Auth {
         if key.is_empty() || holds_none {
             return Err(KvError::InvalidAuthManagement);
         }
+
         let mut changed = self.role(&role)?.clone();
         let permissions = &mut changed.permissions;
         let same = |other: &&mut Permission| other.key == *key && other.range_end == *range_end;

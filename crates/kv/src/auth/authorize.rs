@@ -71,6 +71,7 @@ impl AccessControl<'_> {
             Access::LeaseWrite(id) => self.permit_lease(auth_info, Verb::Write, id),
             Access::Delete(delete) => auth.permit_delete(auth_info, delete),
             Access::Txn(txn) => self.permit_txn(auth_info, txn),
+            // As in etcd, users may read their own record and their own roles.
             Access::User(name) if auth_info.user == name && !auth_info.is_anonymous() => Ok(()),
             Access::Role(role) if auth.has_role(auth_info, role) => Ok(()),
             Access::User(_) | Access::Role(_) => auth.permit_root(auth_info),
@@ -84,12 +85,14 @@ impl AccessControl<'_> {
     /// revoke a lease without keys is on the way into the log. As in etcd, that request succeeds,
     /// because it touches no key.
     pub(crate) fn admit(&self, auth_info: &AuthInfo, access: Access<'_>) -> Result<(), KvError> {
-        if let Access::Known | Access::LeaseRead(_) | Access::Leases | Access::LeaseWrite(_) =
-            access
-            && self.auth.is_enabled()
-            && !auth_info.is_anonymous()
-        {
+        // `permit` may allow these without looking at the user, because they may touch no key.
+        let may_touch_no_key = matches!(
+            access,
+            Access::Known | Access::LeaseRead(_) | Access::Leases | Access::LeaseWrite(_)
+        );
+        if may_touch_no_key && self.auth.is_enabled() && !auth_info.is_anonymous() {
             let user = self.auth.users().get(&auth_info.user).ok_or(KvError::UserNotFound)?;
+            // The token was issued before the user's present password was set.
             if auth_info.revision < user.generation {
                 return Err(KvError::AuthOldRevision);
             }
@@ -97,33 +100,41 @@ impl AccessControl<'_> {
         self.permit(auth_info, access)
     }
 
-    /// Checks a command when it is applied. Commands that members propose by themselves, such as
-    /// the expiry of leases, name no user.
+    /// Checks a command when it is applied. Call this only while authentication is enabled.
+    ///
+    /// A command without `auth_info` is a member's own, such as the expiry of a lease, or a client
+    /// has sent it while authentication was still disabled. So it counts as anonymous, unless it is
+    /// of a kind that members propose.
     pub(crate) fn permit_command(
         &self,
         auth_info: Option<&AuthInfo>,
         command: &Command,
     ) -> Result<(), KvError> {
         let anonymous = AuthInfo::anonymous();
-        let named = auth_info.unwrap_or(&anonymous);
+        let caller = auth_info.unwrap_or(&anonymous);
         match command {
-            Command::Put(put) => self.permit_put(named, put),
-            Command::DeleteRange(delete) => self.auth.permit_delete(named, delete),
-            Command::Txn(txn) => self.permit(named, Access::Txn(txn)),
+            Command::Put(put) => self.permit_put(caller, put),
+            Command::DeleteRange(delete) => self.auth.permit_delete(caller, delete),
+            Command::Txn(txn) => self.permit(caller, Access::Txn(txn)),
             // An imported state may lack a token key, which a member then proposes.
             Command::Auth(AuthCommand::Enable { .. })
                 if auth_info.is_none() && self.auth.token_key().is_none() =>
             {
                 Ok(())
             }
-            Command::Auth(_) | Command::Standby(_) => self.permit(named, Access::Root),
-            Command::Lease(LeaseCommand::Grant { .. }) => self.permit(named, Access::Known),
+            Command::Auth(_) | Command::Standby(_) => self.permit(caller, Access::Root),
+            Command::Lease(LeaseCommand::Grant { .. }) => self.permit(caller, Access::Known),
             Command::Lease(LeaseCommand::Revoke { id }) => {
-                self.permit(named, Access::LeaseWrite(*id))
+                self.permit(caller, Access::LeaseWrite(*id))
             }
+            // No request of a client leads to these.
             Command::Lease(LeaseCommand::Expire { .. } | LeaseCommand::Checkpoint { .. }) => Ok(()),
             Command::Compact { .. } | Command::BumpRevision { .. } | Command::Alarm { .. } => {
-                auth_info.map_or(Ok(()), |auth_info| self.permit(auth_info, Access::Root))
+                match auth_info {
+                    Some(auth_info) => self.permit(auth_info, Access::Root),
+                    // A member's own, such as an automatic compaction or the quota's alarm.
+                    None => Ok(()),
+                }
             }
             Command::Member(_) | Command::RemoveMemberAttributes(_) | Command::Lineage { .. } => {
                 Ok(())
@@ -155,9 +166,11 @@ impl AccessControl<'_> {
 
     fn permit_put(&self, auth_info: &AuthInfo, put: &PutRequest) -> Result<(), KvError> {
         self.auth.permit_range(auth_info, Verb::Write, &put.key, &[])?;
+        // As in etcd, a user may attach a key only to a lease that the user could revoke.
         if put.lease != 0 {
             self.permit_lease(auth_info, Verb::Write, put.lease)?;
         }
+        // The response then shows the old value.
         if put.prev_kv {
             self.auth.permit_range(auth_info, Verb::Read, &put.key, &[])?;
         }
@@ -166,6 +179,7 @@ impl AccessControl<'_> {
 }
 
 impl AccessControl<'_> {
+    /// Checks that the user may read the keys of every lease.
     fn permit_leases(&self, auth_info: &AuthInfo) -> Result<(), KvError> {
         if auth_info.is_anonymous() {
             return Err(KvError::UserEmpty);
@@ -185,8 +199,8 @@ impl AccessControl<'_> {
         if self.auth.permit_root(auth_info).is_ok() {
             return Ok(());
         }
-        let keys = self.leases.keys(id);
-        keys.map_or(Ok(()), |keys| self.auth.permit_keys(auth_info, verb, keys))
+        let Some(keys) = self.leases.keys(id) else { return Ok(()) };
+        self.auth.permit_keys(auth_info, verb, keys)
     }
 }
 
@@ -198,6 +212,7 @@ impl Auth {
     ) -> Result<(), KvError> {
         let DeleteRangeRequest { key, range_end, prev_kv } = delete;
         self.permit_range(auth_info, Verb::Write, key, range_end)?;
+        // The response then shows the deleted values.
         if *prev_kv {
             self.permit_range(auth_info, Verb::Read, key, range_end)?;
         }
@@ -237,13 +252,19 @@ impl Auth {
         if auth_info.is_anonymous() {
             return Err(KvError::UserEmpty);
         }
+
+        // Users or roles have changed since the caller was identified, so the name may now stand
+        // for another user, or the password may have changed.
         if auth_info.revision < self.revision() {
             return Err(KvError::AuthOldRevision);
         }
+
         let user = self.users().get(&auth_info.user).ok_or(KvError::PermissionDenied)?;
         if user.is_root() {
             return Ok(None);
         }
+
+        // A user without a role has no entry.
         let permissions = self.permissions.get(&auth_info.user).ok_or(KvError::PermissionDenied)?;
         Ok(Some(match verb {
             Verb::Read => &permissions.read,
@@ -265,7 +286,9 @@ impl Auth {
     }
 
     fn has_role(&self, auth_info: &AuthInfo, role: &str) -> bool {
-        let user = self.users().get(&auth_info.user).filter(|_| !auth_info.is_anonymous());
-        user.is_some_and(|user| user.roles.contains(role))
+        if auth_info.is_anonymous() {
+            return false;
+        }
+        self.users().get(&auth_info.user).is_some_and(|user| user.roles.contains(role))
     }
 }

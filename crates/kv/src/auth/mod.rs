@@ -160,13 +160,16 @@ impl Auth {
         };
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
         let permissions: Vec<&Permission> = roles.flat_map(|role| &role.permissions).collect();
-        let spans = |not: PermissionKind| {
-            let of_kind = permissions.iter().filter(|permission| permission.kind != not);
-            Spans::of(of_kind.map(|permission| (&permission.key, &permission.range_end)))
+
+        let spans_for = |kind: PermissionKind| {
+            let granting = permissions.iter().filter(|permission| {
+                permission.kind == kind || permission.kind == PermissionKind::ReadWrite
+            });
+            Spans::of(granting.map(|permission| (&permission.key, &permission.range_end)))
         };
         let permissions = RangePermissions {
-            read: spans(PermissionKind::Write),
-            write: spans(PermissionKind::Read),
+            read: spans_for(PermissionKind::Read),
+            write: spans_for(PermissionKind::Write),
         };
         self.permissions.insert(name.to_owned(), permissions);
     }

@@ -42,17 +42,14 @@ impl Spans {
     /// Whether the spans contain every key of a range. An empty range counts as its first key, as
     /// in etcd.
     pub(super) fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
-        let after = self.0.partition_point(|span| span.start[..] <= *key);
-        let Some(Span { end, .. }) = after.checked_sub(1).and_then(|at| self.0.get(at)) else {
-            return false;
-        };
-        let Some(end) = end else { return true };
-        let last = match Interval::new(key, range_end) {
-            Interval::Span(_, None) => return false,
-            Interval::Span(_, Some(last)) => last,
-            Interval::One(_) | Interval::Empty => return key < &end[..],
-        };
-        last <= &end[..]
+        // Spans do not touch (invariant 1), so a single span has to contain the whole range.
+        let Some(span) = self.last_starting_by(key) else { return false };
+        let Some(span_end) = &span.end else { return true };
+        match Interval::new(key, range_end) {
+            Interval::One(_) | Interval::Empty => key < &span_end[..],
+            Interval::Span(_, Some(range_end)) => range_end <= &span_end[..],
+            Interval::Span(_, None) => false,
+        }
     }
 
     /// Whether the spans contain all these keys. There may be a million, so it looks only at the
@@ -60,17 +57,21 @@ impl Spans {
     pub(super) fn cover_all(&self, keys: &BTreeSet<Bytes>) -> bool {
         let mut next = keys.first();
         while let Some(key) = next {
-            let after = self.0.partition_point(|span| span.start <= *key);
-            match after.checked_sub(1).map(|at| &self.0[at].end) {
-                None => return false,
-                Some(None) => return true,
-                Some(Some(end)) if end <= key => return false,
-                Some(Some(end)) => {
-                    next = keys.range::<[u8], _>((Included(&end[..]), Unbounded)).next();
-                }
+            let Some(span) = self.last_starting_by(key) else { return false };
+            // A span without an end also contains all later keys.
+            let Some(span_end) = &span.end else { return true };
+            if span_end <= key {
+                return false;
             }
+            next = keys.range::<[u8], _>((Included(&span_end[..]), Unbounded)).next();
         }
         true
+    }
+
+    /// Returns the last span that starts at or before `key`. No other span can contain the key.
+    fn last_starting_by(&self, key: &[u8]) -> Option<&Span> {
+        let after = self.0.partition_point(|span| span.start[..] <= *key);
+        self.0.get(after.checked_sub(1)?)
     }
 }
 
