@@ -194,6 +194,8 @@ impl<'a> Caller<'a> {
         if self.rules.skips_acls || acl.is_public(permissions) {
             return Ok(());
         }
+
+        // The first check of an ACL finds all permissions that it gives to this caller.
         let mut granted = self.granted.borrow_mut();
         let own = *granted.entry(*acl.id()).or_insert_with(|| self.own_permissions(acl));
         if own & permissions != 0 { Ok(()) } else { Err(Code::NoAuth) }
@@ -203,22 +205,27 @@ impl<'a> Caller<'a> {
     fn own_permissions(&self, acl: &Acl) -> i32 {
         visits::count(acl.len());
         let own = self.decoded.get_or_init(|| self.identities().collect());
-        let first_of = |scheme: &'a str| {
-            own.range((scheme, "")..).next().filter(|found| found.0 == scheme).map(|found| found.1)
+        let first_id_of = |scheme: &'a str| match own.range((scheme, "")..).next() {
+            Some(&(found_scheme, id)) if found_scheme == scheme => Some(id),
+            _ => None,
         };
-        if first_of(SUPER).is_some() {
+        if first_id_of(SUPER).is_some() {
             return ALL;
         }
-        let address = first_of("ip").and_then(|id| id.parse().ok());
-        let is_own = |entry: &&AclEntry| {
-            let has = |id: &str| own.contains(&(&*entry.scheme, id));
-            match &*entry.scheme {
-                "ip" => network(&entry.id).zip(address).is_some_and(contains),
-                "sasl" => self.rules.has_sasl && (has(&entry.id) || has("super")),
-                _ => has(&entry.id),
-            }
+
+        // A connection has only one identity of the scheme `ip`.
+        let address: Option<IpAddr> = first_id_of("ip").and_then(|id| id.parse().ok());
+        let applies = |entry: &&AclEntry| match &*entry.scheme {
+            "ip" => match (Network::parse(&entry.id), address) {
+                (Some(network), Some(address)) => network.contains(address),
+                _ => false,
+            },
+            "sasl" if !self.rules.has_sasl => false,
+            // As in ZooKeeper, the SASL user named `super` matches every entry of this scheme.
+            "sasl" => own.contains(&("sasl", &*entry.id)) || own.contains(&("sasl", "super")),
+            scheme => own.contains(&(scheme, &*entry.id)),
         };
-        permissions_of(acl.iter().filter(is_own))
+        permissions_of(acl.iter().filter(applies))
     }
 
     /// Whether the caller has any identity of this scheme.
@@ -233,6 +240,11 @@ impl<'a> Caller<'a> {
         std::iter::from_fn(move || next().zip(next()))
     }
 
+    /// Returns the identities that an entry with the scheme `auth` stands for.
+    fn users(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
+        self.identities().filter(|(scheme, _)| self.is_for_users(scheme))
+    }
+
     /// Fails if the entries with the scheme `auth` in the `requested` ACLs would expand out of
     /// proportion to their request of `request_bytes`. Equal ACLs are stored once, so they count
     /// once. A member checks this before it proposes a write.
@@ -241,15 +253,18 @@ impl<'a> Caller<'a> {
         requested: impl Iterator<Item = &'r [AclEntry]>,
         request_bytes: usize,
     ) -> Result<(), Code> {
-        let count = |acl: &[AclEntry]| acl.iter().filter(|entry| entry.scheme == "auth").count();
-        let distinct: BTreeSet<_> = requested.filter(|acl| count(acl) > 0).collect();
-        let users = || self.identities().filter(|(scheme, _)| self.is_for_users(scheme));
-        let bytes = match distinct.into_iter().map(count).sum::<usize>() {
-            0 => 0,
-            entries => {
-                entries * users().map(|(scheme, id)| 8 + scheme.len() + id.len()).sum::<usize>()
-            }
-        };
+        let count_auth =
+            |acl: &[AclEntry]| acl.iter().filter(|entry| entry.scheme == "auth").count();
+        let distinct: BTreeSet<_> = requested.filter(|acl| count_auth(acl) > 0).collect();
+        let auth_entries: usize = distinct.into_iter().map(count_auth).sum();
+        if auth_entries == 0 {
+            return Ok(());
+        }
+
+        // Each such entry becomes one for every user, whose two strings each have a length of four
+        // bytes before them.
+        let users_bytes: usize = self.users().map(|(scheme, id)| 8 + scheme.len() + id.len()).sum();
+        let bytes = auth_entries * users_bytes;
         let bytes_max = EXPANSION_FACTOR_MAX * (request_bytes + self.identities.len());
         if bytes <= bytes_max.min(ACL_BYTES_MAX) { Ok(()) } else { Err(Code::InvalidAcl) }
     }
@@ -263,22 +278,30 @@ impl<'a> Caller<'a> {
         let mut acl = Vec::new();
         let mut seen = BTreeSet::new();
         let mut bytes = 0;
-        for entry in requested.iter().filter(|entry| seen.insert(*entry)) {
+        for entry in requested {
+            let is_repeated = !seen.insert(entry);
+            if is_repeated {
+                continue;
+            }
+
             let before = acl.len();
             if entry.scheme == "auth" {
                 let permissions = entry.permissions;
-                let users = self.identities().filter(|(scheme, _)| self.is_for_users(scheme));
-                let entry = |(scheme, id): (&str, &str)| AclEntry {
-                    permissions,
-                    scheme: scheme.into(),
-                    id: id.into(),
-                };
-                acl.extend(users.map(entry));
+                for (scheme, id) in self.users() {
+                    acl.push(AclEntry { permissions, scheme: scheme.into(), id: id.into() });
+                }
+                // The caller has no user.
+                if acl.len() == before {
+                    return Err(Code::InvalidAcl);
+                }
             } else if self.is_valid(entry) {
                 acl.push(entry.clone());
+            } else {
+                return Err(Code::InvalidAcl);
             }
+
             bytes += acl_bytes(&acl[before..]);
-            if acl.len() == before || bytes > ACL_BYTES_MAX {
+            if bytes > ACL_BYTES_MAX {
                 return Err(Code::InvalidAcl);
             }
         }
@@ -299,7 +322,8 @@ impl<'a> Caller<'a> {
     fn is_valid(&self, entry: &AclEntry) -> bool {
         match &*entry.scheme {
             "world" => is_anyone(entry),
-            "ip" => network(&entry.id).is_some(),
+            "ip" => Network::parse(&entry.id).is_some(),
+            // The form is `user:hash`. As in Java's `split`, colons at the end do not count.
             "digest" => entry.id.trim_end_matches(':').matches(':').count() == 1,
             "x509" => self.rules.has_x509 && entry.id.contains('='),
             scheme => self.is_for_users(scheme),
@@ -356,24 +380,35 @@ pub(crate) fn java_address(address: IpAddr) -> String {
     }
 }
 
-/// Parses `ADDRESS` or `ADDRESS/BITS`. Returns the address and the number of low bits that a match
-/// ignores: 8 for `10.0.0.0/24`.
-fn network(text: &str) -> Option<(IpAddr, u32)> {
-    let (address, bits) =
-        text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
-    let address: IpAddr = address.parse().ok()?;
-    let width: u32 = if address.is_ipv4() { 32 } else { 128 };
-    Some((address, width.checked_sub(bits.map_or(Ok(width), str::parse).ok()?)?))
+/// The addresses that an entry with the scheme `ip` matches.
+#[derive(Clone, Copy)]
+struct Network {
+    address: IpAddr,
+    /// The number of low bits that a match ignores: 8 for `10.0.0.0/24`.
+    host_bits: u32,
 }
 
-/// Whether a network, as [`network`] returns it, contains an address.
-fn contains(((network, free_bits), address): ((IpAddr, u32), IpAddr)) -> bool {
-    let difference = match (network, address) {
-        (IpAddr::V4(one), IpAddr::V4(other)) => u128::from(one.to_bits() ^ other.to_bits()),
-        (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() ^ other.to_bits(),
-        _ => return false,
-    };
-    difference.checked_shr(free_bits).unwrap_or(0) == 0
+impl Network {
+    /// Parses `ADDRESS` or `ADDRESS/BITS`.
+    fn parse(text: &str) -> Option<Network> {
+        let Some((address, prefix_bits)) = text.split_once('/') else {
+            return Some(Network { address: text.parse().ok()?, host_bits: 0 });
+        };
+        let address: IpAddr = address.parse().ok()?;
+        let width: u32 = if address.is_ipv4() { 32 } else { 128 };
+        let host_bits = width.checked_sub(prefix_bits.parse().ok()?)?;
+        Some(Network { address, host_bits })
+    }
+
+    fn contains(self, address: IpAddr) -> bool {
+        let difference = match (self.address, address) {
+            (IpAddr::V4(one), IpAddr::V4(other)) => u128::from(one.to_bits() ^ other.to_bits()),
+            (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() ^ other.to_bits(),
+            _ => return false,
+        };
+        // The shift overflows for `::/0`, which ignores all 128 bits.
+        difference.checked_shr(self.host_bits).unwrap_or(0) == 0
+    }
 }
 
 #[cfg(test)]

@@ -260,18 +260,13 @@ impl Write for Download {
 /// `Authorization`. Returns `None` if those credentials are refused.
 fn identities(context: &Context, request: &Request<()>, address: IpAddr) -> Option<Identities> {
     let mut identities = Identities::of_address(address);
-    let header = request
-        .headers()
-        .get(AUTHORIZATION)
-        .map(|header| String::from_utf8_lossy(header.as_bytes()));
+    let Some(header) = request.headers().get(AUTHORIZATION) else { return Some(identities) };
+    let header = String::from_utf8_lossy(header.as_bytes());
+
     // Any other scheme is meant for a proxy.
-    if let Some(credentials) = header.as_ref().and_then(|header| header.strip_prefix("digest ")) {
-        context
-            .config
-            .service
-            .authentication
-            .add(&mut identities, "digest", credentials.as_bytes())
-            .ok()?;
+    if let Some(credentials) = header.strip_prefix("digest ") {
+        let authentication = &context.config.service.authentication;
+        authentication.add(&mut identities, "digest", credentials.as_bytes()).ok()?;
     }
     Some(identities)
 }
@@ -289,20 +284,23 @@ fn may_browse(
     address: IpAddr,
     identities: &Identities,
 ) -> bool {
-    let host = request
-        .headers()
-        .get(HOST)
-        .and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
-    let is_local = address.is_loopback()
-        && host.is_some_and(|authority| {
-            ["localhost", "127.0.0.1", "[::1]"].contains(&authority.host())
-        });
-    context.config.service.authentication.admits(identities)
-        && match admin.browsing {
-            Browsing::Nobody => false,
-            Browsing::ThisMachine => is_local,
-            Browsing::Everybody => true,
-        }
+    // Whoever could not send requests as a client may not browse either.
+    if !context.config.service.authentication.admits(identities) {
+        return false;
+    }
+
+    match admin.browsing {
+        Browsing::Nobody => false,
+        Browsing::ThisMachine => address.is_loopback() && names_loopback_host(request),
+        Browsing::Everybody => true,
+    }
+}
+
+/// Whether the request's header `Host` is a name of the loopback interface.
+fn names_loopback_host(request: &Request<()>) -> bool {
+    let Some(host) = request.headers().get(HOST) else { return false };
+    let Ok(authority) = http::uri::Authority::try_from(host.as_bytes()) else { return false };
+    ["localhost", "127.0.0.1", "[::1]"].contains(&authority.host())
 }
 
 /// Answers with what `write` writes, within the memory for responses.

@@ -93,8 +93,7 @@ impl Authentication {
         let has_succeeded = match (scheme, self.digest_algorithm) {
             ("digest", Some(algorithm)) => {
                 let id = digest_of(algorithm, credentials);
-                let is_super = |digest: &String| bool::from(digest.as_bytes().ct_eq(id.as_bytes()));
-                if self.super_digest.as_ref().is_some_and(is_super) {
+                if self.is_super_digest(&id) {
                     identities.add(SUPER, "");
                 }
                 identities.add(scheme, &id)
@@ -105,6 +104,13 @@ impl Authentication {
             _ => false,
         };
         if has_succeeded { Ok(()) } else { Err(Code::AuthFailed) }
+    }
+
+    /// Whether `id` is the super user's `digest` identity. The comparison takes constant time, so
+    /// that its duration reveals nothing of the hash.
+    fn is_super_digest(&self, id: &str) -> bool {
+        let Some(super_digest) = &self.super_digest else { return false };
+        super_digest.as_bytes().ct_eq(id.as_bytes()).into()
     }
 
     /// Processes a client's next SASL token, and returns the body of the reply. A successful
@@ -120,6 +126,7 @@ impl Authentication {
             .sasl_passwords
             .as_ref()
             .map(|passwords| connection.sasl.step(token, nonce, passwords));
+
         let answer = match progress {
             Some(Progress::Challenge(challenge)) => Some(challenge),
             Some(Progress::Authenticated { user, proof }) => {
@@ -131,9 +138,11 @@ impl Authentication {
             }
             Some(Progress::Failed) if is_required => return Err(Code::AuthenticationRequired),
             Some(Progress::Failed) if !self.allows_failed_sasl => return Err(Code::AuthFailed),
-            // A Java client that gets no token goes on without SASL.
+            // The failure is tolerated, or this server has no SASL. A Java client that gets no
+            // token goes on without SASL.
             Some(Progress::Failed) | None => None,
         };
+
         let mut body = Vec::new();
         body.put_buffer(answer.as_ref().map(String::as_bytes));
         Ok(body)

@@ -384,10 +384,14 @@ impl Service {
             }
             let rules = self.settings.rules;
             let check = || connection.identities.caller(rules).check(acl, acl::READ).is_ok();
-            if acl.is_public(acl::READ) || *verdicts.entry((id, *acl.id())).or_insert_with(check) {
+            // Most ACLs admit everybody, and need no entry in `verdicts`.
+            let may_read =
+                acl.is_public(acl::READ) || *verdicts.entry((id, *acl.id())).or_insert_with(check);
+            if may_read {
                 connection.send_event(kind, path, self.state.zxid());
                 connection.wake(&mut self.woken);
             }
+
             // The rest of a long multi need not visit a watcher whose output has overflowed.
             if connection.is_closed() {
                 self.watches.remove_all(id);

@@ -267,6 +267,7 @@ impl<'a> Reading<'a> {
                 let is_hidden =
                     node.is_some_and(|node| caller.check(&node.acl, acl::READ).is_err());
                 match missed(node, lists.zxid) {
+                    // As with any event, a watcher that may not read the node just loses its watch.
                     Some(_) if is_hidden => {}
                     Some(event) => connection.put_event(event, path, MISSED_ZXID),
                     None => self.watches.add(self.id, path, kind),
@@ -282,7 +283,11 @@ impl<'a> Reading<'a> {
         permissions: i32,
         caller: &Caller<'_>,
     ) -> Result<&'a Node, Code> {
-        let node = self.node.map_or_else(|| readable(self.state, path, permissions, caller), Ok);
+        let node = match self.node {
+            // `measure` has found this node already, and has checked its ACL.
+            Some(node) => Ok(node),
+            None => readable(self.state, path, permissions, caller),
+        };
         if let Err(Code::NoAuth) = node {
             self.denied.push(Text::of(path.as_bytes()));
         }

@@ -67,16 +67,22 @@ fn verify(
     uri: &str,
     passwords: &BTreeMap<String, String>,
 ) -> Option<Progress> {
-    let fields =
-        directives(str::from_utf8(token).ok().filter(|text| text.len() < RESPONSE_BYTES_MAX)?)?;
+    if token.len() >= RESPONSE_BYTES_MAX {
+        return None;
+    }
+    let fields = directives(str::from_utf8(token).ok()?)?;
     let field = |name: &str| fields.get(name).map(String::as_str);
     let user = field("username")?;
     let client_nonce = field("cnonce")?;
     let own_uri = field("digest-uri")?;
+
+    // A response that was recorded on another connection has another nonce.
     let is_for_this_exchange = field("nonce")? == nonce
         && field("nc")? == "00000001"
         && field("qop").is_none_or(|qop| qop == "auth")
         && own_uri.eq_ignore_ascii_case(uri);
+
+    // The RFC calls this key H(A1).
     let secret =
         [user, field("realm").unwrap_or_default(), passwords.get(user)?].map(latin1_if_possible);
     let mut key = Md5::new_with_prefix(Md5::digest(secret.join(&b':')));
@@ -85,15 +91,20 @@ fn verify(
         key.update(format!(":{identity}"));
     }
     let key = hexadecimal(&key.finalize());
+
+    // The client's response and the server's proof are the same hash, with different methods.
     let hash = |method: &str| {
         let target = hexadecimal(&Md5::digest(format!("{method}:{own_uri}")));
         hexadecimal(&Md5::digest(format!("{key}:{nonce}:00000001:{client_nonce}:auth:{target}")))
     };
     let is_right: bool =
         hash("AUTHENTICATE").as_bytes().ct_eq(field("response")?.as_bytes()).into();
+    if !is_for_this_exchange || !is_right {
+        return None;
+    }
+
     let proof = format!("rspauth={}", hash(""));
-    (is_for_this_exchange && is_right)
-        .then(|| Progress::Authenticated { user: user.to_owned(), proof })
+    Some(Progress::Authenticated { user: user.to_owned(), proof })
 }
 
 /// Parses a list such as `name=value,name="value"`. Returns `None` if the list is malformed, or has
