@@ -636,8 +636,8 @@ mutants:
   prints: a node's lease never ends early
   edits:
   - file: crates/consul/src/http/agents.rs
-    before: "if !renew(member, lease).await? =>"
-    after: "if lease == 0 =>"
+    before: "let is_renewed = renew(member, lease).await?;"
+    after: "let is_renewed = lease != 0;"
 
 - name: agent_learns_no_members
   bug: All hosts fail once the members that their agents were given are gone

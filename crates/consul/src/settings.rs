@@ -78,11 +78,16 @@ impl Settings {
             address if address.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
             address => address,
         };
-        let mut addresses = match target.is_loopback() && !origin.is_loopback() {
-            true if origin == self.own_address => vec![target, origin],
-            true => vec![origin],
-            false => vec![target],
+
+        let means_clients_host = target.is_loopback() && !origin.is_loopback();
+        let mut addresses = if !means_clients_host {
+            vec![target]
+        } else if origin == self.own_address {
+            vec![target, origin]
+        } else {
+            vec![origin]
         };
+
         addresses
             .retain(|address| self.check_networks.iter().any(|network| network.contains(address)));
         addresses

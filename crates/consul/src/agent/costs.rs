@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
 
 use super::Agent;
-use super::fake_site::{Clock, Site, request};
+use super::fake_io::{Clock, FakeIo, request};
 use crate::costs::amplification::{Allowance, Draw, Size, Subject, search};
 use crate::costs::{draw_checks, draw_service, text};
 
@@ -48,7 +48,7 @@ impl Subject for LoneAgent {
 
     fn new(limits: &Limits, _: &mut Draw) -> LoneAgent {
         let runtime = Builder::new_current_thread().enable_all().build().expect("it starts");
-        let agent = runtime.block_on(async { Site::new().open_agent() });
+        let agent = runtime.block_on(async { FakeIo::new().open_agent() });
         // Saving is left out. One task does that for all requests, and the registry's size is
         // limited.
         agent.saved.send_modify(|(changes, _)| *changes = u64::MAX);

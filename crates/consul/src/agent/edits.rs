@@ -31,21 +31,35 @@ impl<R: Runtime> Agent<R> {
         sent_token: Option<&str>,
     ) -> Result<()> {
         let changed = self.apply_if_permitted(edit, sent_token).await?;
+
+        // A registration must survive a crash once it is acknowledged. The next heartbeat
+        // replaces a lost one, so a heartbeat does not wait for the disk.
         if !matches!(edit, Edit::Heartbeat(_)) {
             self.until_saved().await?;
         }
-        if let Some(id) = changed.filter(|_| self.state().catalog.is_some()) {
-            // Only one change at a time queues for the catalog, so that statuses need not wait.
-            let publish = async {
-                let _turn = self.publishing_edit.lock().await;
-                self.publish(&id).await
-            };
-            self.runtime.within(self.interval(), publish).await;
+
+        let Some(id) = changed else { return Ok(()) };
+        // No member serves the agent. The unit is sent after the next renewal that succeeds.
+        if self.state().catalog.is_none() {
+            return Ok(());
         }
+
+        // Only one change at a time queues for the catalog, so that statuses need not wait. The
+        // edit has succeeded even if this fails, because the agent keeps sending what differs.
+        let publish = async {
+            let _turn = self.publishing_edit.lock().await;
+            self.publish(&id).await
+        };
+        self.runtime.within(self.interval(), publish).await;
         Ok(())
     }
 
-    /// Returns the unit that has changed, if any.
+    /// Applies `edit` if the program's token may write all scopes that the edit touches. Returns
+    /// the unit that has changed, if any.
+    ///
+    /// The registry is not locked while a member is asked. Meanwhile, another service may take the
+    /// ID that the edit is about to replace. So each round plans the edit anew, and applies it
+    /// under the same lock under which it has compared the scopes.
     async fn apply_if_permitted(
         self: &Arc<Self>,
         edit: &Edit,
@@ -59,13 +73,14 @@ impl<R: Runtime> Agent<R> {
                 require_own_node(state, edit)?;
                 let planned = state.registry.plan(edit, sent_token)?;
                 let scopes = state.registry.scopes_touched_by(&planned);
-                if scopes.is_subset(&confirmed)
-                    || self.may_edit_locally(state, edit, token.as_deref(), &scopes)
-                {
+                let is_permitted = scopes.is_subset(&confirmed)
+                    || self.may_edit_locally(state, edit, token.as_deref(), &scopes);
+                if is_permitted {
                     return Ok(self.apply(state, edit, planned));
                 }
                 scopes
             };
+
             self.require_write(token.as_deref(), scopes.iter().cloned().collect()).await?;
             confirmed = scopes;
         }
@@ -91,12 +106,14 @@ impl<R: Runtime> Agent<R> {
             return false;
         }
 
-        // Without a quorum nobody can be asked, and the check of a healthy service would fail.
-        let mut rights = scopes.iter().map(|scope| self.remembered_rights(state, token, scope));
-        rights.all(|rights| rights.is_some_and(|rights| rights.may_write))
+        // A heartbeat may rely on remembered rights. Without a quorum nobody can be asked, and the
+        // check of a healthy service would fail.
+        scopes.iter().all(|scope| {
+            self.remembered_rights(state, token, scope).is_some_and(|rights| rights.may_write)
+        })
     }
 
-    /// Returns the unit that has changed, if any.
+    /// Puts the planned entry into the registry. Returns its ID if that changes anything.
     fn apply(
         self: &Arc<Self>,
         state: &mut State,
@@ -108,12 +125,15 @@ impl<R: Runtime> Agent<R> {
         {
             running.hear(self.runtime.now());
         }
-        // A removed instance that registers again begins with new timers.
-        if !entry.is_removed && state.registry.entries().get(&id).is_none_or(|old| old.is_removed) {
+
+        // A new unit begins with new timers, and so does a removed instance that registers again.
+        let was_absent = state.registry.entries().get(&id).is_none_or(|old| old.is_removed);
+        if was_absent && !entry.is_removed {
             state.running.retain(|check, _| !entry.unit.checks.contains_key(check));
         }
 
-        if !state.registry.put(id.clone(), entry) {
+        let has_changed = state.registry.put(id.clone(), entry);
+        if !has_changed {
             return None;
         }
         self.changed(state);

@@ -35,7 +35,8 @@ impl Running {
 
     /// Records a heartbeat, or the result of a probe.
     pub(super) fn hear(&mut self, now: Duration) {
-        (self.heard_at, self.is_restored) = (now, false);
+        self.heard_at = now;
+        self.is_restored = false;
     }
 }
 
@@ -53,14 +54,17 @@ impl<R: Runtime> Agent<R> {
     /// Starts and stops probes as the registry says, and acts on the timers that have run out.
     pub(super) fn tick(self: &Arc<Self>, state: &mut State) {
         let now = self.runtime.now();
+
+        // What stays in `before` belongs to checks that are gone. Dropping it stops their probes.
         let mut before = std::mem::take(&mut state.running);
         for check in state.registry.checks() {
             let (id, mut running) = before
                 .remove_entry(&check.id)
                 .unwrap_or_else(|| (check.id.clone(), Running::default()));
             if running.source != check.source {
-                (running.source, running.heard_at, running.task) =
-                    (check.source.clone(), now, None);
+                running.source = check.source.clone();
+                running.heard_at = now;
+                running.task = None;
                 if let Source::Probe(probe) = &check.source {
                     let probing = Arc::clone(self).keep_probing(
                         id.clone(),
@@ -70,10 +74,14 @@ impl<R: Runtime> Agent<R> {
                     running.task = Some(self.runner.spawn(probing));
                 }
             }
-            running.critical_since =
-                leads_to_removal(check).then(|| running.critical_since.unwrap_or(now));
+            if !leads_to_removal(check) {
+                running.critical_since = None;
+            } else if running.critical_since.is_none() {
+                running.critical_since = Some(now);
+            }
             state.running.insert(id, running);
         }
+
         self.fail_if(state, "TTL expired", |Running { source, heard_at, .. }| {
             let Source::Ttl { ttl_ms } = source else { return false };
             *heard_at + Duration::from_millis(*ttl_ms) <= now
@@ -99,21 +107,29 @@ impl<R: Runtime> Agent<R> {
         }
     }
 
-    /// Follows the same rules as [the leader](crate::state::removals).
+    /// Removes the instances that have been critical for too long, brings back those that have
+    /// recovered, and deletes those that have not returned in time. The rules are the same as for
+    /// [the leader](crate::state::removals).
     fn remove_or_bring_back(&self, state: &mut State, now: Duration) {
+        // For how long a check has been critical beyond its limit, if it has reached that.
         let overdue = |check: &Check| {
             let since = state.running.get(&check.id)?.critical_since?;
             now.checked_sub(since + Duration::from_millis(check.deregister_after_ms?))
         };
+
         let mut changes = Vec::new();
         for (id, entry) in
-            state.registry.entries().iter().filter(|(_, own)| own.unit.instance.is_some())
+            state.registry.entries().iter().filter(|(_, entry)| entry.unit.instance.is_some())
         {
             let overdue = entry.unit.checks.values().filter_map(overdue).max();
-            let is_removed = overdue.is_some()
-                || entry.is_removed && entry.unit.checks.values().any(leads_to_removal);
-            if overdue.is_some_and(|time| time > RETURN_WITHIN) && !state.registry.is_from_file(id)
-            {
+            // Timers start anew after a restart, which must not bring back a critical instance.
+            let stays_removed =
+                entry.is_removed && entry.unit.checks.values().any(leads_to_removal);
+            let is_removed = overdue.is_some() || stays_removed;
+            // An instance from a file is kept, because no program would register it again.
+            let is_given_up = overdue.is_some_and(|time| time > RETURN_WITHIN)
+                && !state.registry.is_from_file(id);
+            if is_given_up {
                 changes.push((id.clone(), Entry::default()));
             } else if is_removed != entry.is_removed {
                 let what = if is_removed { "deregistered a critical" } else { "brought back an" };
@@ -123,6 +139,7 @@ impl<R: Runtime> Agent<R> {
                 changes.push((id.clone(), entry));
             }
         }
+
         for (id, entry) in changes {
             state.registry.put(id, entry);
             self.changed(state);
@@ -131,21 +148,17 @@ impl<R: Runtime> Agent<R> {
 
     async fn keep_probing(self: Arc<Self>, id: String, owner: String, probe: Probe) {
         self.runner.spread_over(FIRST_PROBE_WITHIN).await;
-        let (mut streak, mut pace) = (Streak::new(&probe), Pace::Quick);
+        let mut streak = Streak::new(&probe);
+        let mut pace = Pace::Quick;
         loop {
             if let Some(outcome) = self.runner.run(&owner, &probe, &mut pace).await {
                 streak.add(outcome.status);
                 let state = &mut *self.state();
-                state
-                    .running
-                    .get_mut(&id)
-                    .into_iter()
-                    .for_each(|running| running.hear(self.runtime.now()));
-                if let Some(check) = state
-                    .registry
-                    .check(&id)
-                    .ok()
-                    .and_then(|old| streak.update(old, &outcome.output))
+                if let Some(running) = state.running.get_mut(&id) {
+                    running.hear(self.runtime.now());
+                }
+                if let Ok(old) = state.registry.check(&id)
+                    && let Some(check) = streak.update(old, &outcome.output)
                 {
                     self.record(state, check);
                 }

@@ -51,7 +51,15 @@ enum Failure {
     Unserved(Error),
 }
 
+impl Failure {
+    fn error(&self) -> &Error {
+        let (Failure::Refused(error) | Failure::Limited(error) | Failure::Unserved(error)) = self;
+        error
+    }
+}
+
 impl<R: Runtime> Agent<R> {
+    /// Returns the time between two renewals.
     pub(super) fn interval(&self) -> Duration {
         self.options.settings.agent_ttl / RENEWALS_PER_TTL
     }
@@ -66,9 +74,12 @@ impl<R: Runtime> Agent<R> {
     /// Renews the lease for ever. Returns only if the agent has been refused since its start, and
     /// for longer than the lease of a dead predecessor can last.
     pub(super) async fn keep_renewing(&self) -> AgentError {
-        let (ttl, interval) = (self.options.settings.agent_ttl, self.interval());
-        let (mut has_joined, mut refused_at) = (false, None);
-        let (mut was_early, mut timeout) = (false, interval);
+        let ttl = self.options.settings.agent_ttl;
+        let interval = self.interval();
+        let mut has_joined = false;
+        let mut first_refused_at = None;
+        let mut was_woken_early = false;
+        let mut timeout = interval;
         loop {
             self.reload_tokens();
             let began = self.runtime.now();
@@ -76,29 +87,30 @@ impl<R: Runtime> Agent<R> {
             let has_searched = in_use.is_none();
             let result = self.renew_at(in_use, timeout, has_joined).await;
 
-            let mut pause = interval;
-            match &result {
-                Ok(()) => has_joined = true,
-                Err(Failure::Refused(error)) => {
-                    // Room in the store may come at any time, but the other causes need an
-                    // operator.
-                    let is_final = match error.status() {
-                        StatusCode::PRECONDITION_FAILED => true,
-                        StatusCode::INSUFFICIENT_STORAGE => false,
-                        _ => *refused_at.get_or_insert(began) + ttl * 5 / 4 < began,
-                    };
-                    if is_final && !has_joined {
-                        return AgentError(error.to_string());
+            // An agent that has joined once never gives up.
+            has_joined |= result.is_ok();
+            if !has_joined && let Err(Failure::Refused(error)) = &result {
+                let is_final = match error.status() {
+                    // The agent's files count on authentication, and the cluster has none.
+                    StatusCode::PRECONDITION_FAILED => true,
+                    // Room in the store may come at any time.
+                    StatusCode::INSUFFICIENT_STORAGE => false,
+                    // The token is refused, or another agent has the node. If that agent is dead,
+                    // its lease ends within one TTL.
+                    _ => {
+                        let refused_since = *first_refused_at.get_or_insert(began);
+                        refused_since + ttl * 5 / 4 < began
                     }
+                };
+                if is_final {
+                    return AgentError(error.to_string());
                 }
-                Err(Failure::Unserved(_)) if !has_searched => pause = Duration::ZERO,
-                Err(_) => pause = interval / ATTEMPTS_PER_INTERVAL,
             }
-            if let Err(Failure::Refused(error) | Failure::Limited(error) | Failure::Unserved(error)) =
-                &result
+
+            if let Err(failure) = &result
                 && self.failed_renewals.is_due(began)
             {
-                tracing::warn!(%error, "cannot renew the lease");
+                tracing::warn!(error = %failure.error(), "cannot renew the lease");
             }
             self.has_tried.notify_one();
 
@@ -107,12 +119,22 @@ impl<R: Runtime> Agent<R> {
             let is_slow = elapsed >= interval && (has_searched || result.is_ok());
             timeout = if is_slow { 2 * interval } else { interval };
 
-            // Neither a revival nor a program whose requests fail may cause a busy loop.
+            let pause = match &result {
+                Ok(()) | Err(Failure::Refused(_)) => interval,
+                // The member in use has failed, so the search for another begins at once.
+                Err(Failure::Unserved(_)) if !has_searched => Duration::ZERO,
+                Err(Failure::Unserved(_) | Failure::Limited(_)) => interval / ATTEMPTS_PER_INTERVAL,
+            };
+
+            // A revival, or a program's failed request, ends the pause early. That never happens
+            // twice in a row, or they could cause a busy loop.
             let rest = pause.saturating_sub(elapsed);
-            if std::mem::take(&mut was_early) {
+            if was_woken_early {
+                was_woken_early = false;
                 self.runtime.pause(rest).await;
             } else {
-                was_early = self.runtime.within(rest, self.must_renew.notified()).await.is_some();
+                let woken = self.runtime.within(rest, self.must_renew.notified()).await;
+                was_woken_early = woken.is_some();
             }
         }
     }
@@ -138,7 +160,8 @@ impl<R: Runtime> Agent<R> {
             Ok(()) | Err(Failure::Refused(_)) => {
                 state.contact_at = Some(sent_at);
                 state.members.keep(&member);
-                if self.renewed_by.send_replace(Some(member.socket)) != Some(member.socket) {
+                let previous = self.renewed_by.send_replace(Some(member.socket));
+                if previous != Some(member.socket) {
                     tracing::info!(member = %member.url, address = %member.socket, "using this member");
                 }
             }
@@ -165,10 +188,14 @@ impl<R: Runtime> Agent<R> {
             if state.status == NodeStatus::Left {
                 return Ok(());
             }
+
+            // Only one renewal asks for the revival. If it fails, `keep_updating` compares the
+            // statuses again before another one does.
             let revives = state.status == NodeStatus::Recovered;
             if revives {
                 state.status = NodeStatus::Failed;
             }
+
             // Disabling authentication later must not fail all nodes.
             let needs_authentication = state.needs_authentication && !has_joined;
             let renewal =
@@ -178,21 +205,24 @@ impl<R: Runtime> Agent<R> {
 
         let unserved =
             |problem| Failure::Unserved(Error::failed(format!("{}: {problem}", member.socket)));
-        let response =
-            self.runtime.within(timeout, self.exchange(member, &Channel::Lease, request));
-        let response =
-            response.await.ok_or_else(|| unserved(format!("no response within {timeout:?}")))?;
-        let error = match body_of(response.map_err(|error| unserved(error.to_string()))?) {
+        let exchange = self.exchange(member, &Channel::Lease, request);
+        let response = match self.runtime.within(timeout, exchange).await {
+            Some(Ok(response)) => response,
+            Some(Err(error)) => return Err(unserved(error.to_string())),
+            None => return Err(unserved(format!("no response within {timeout:?}"))),
+        };
+        let error = match body_of(response) {
             Ok(body) => {
-                let renewed = serde_json::from_slice(&body);
-                self.take_renewed(
-                    renewed.map_err(|_| unserved("it has another version".to_owned()))?,
-                );
+                let Ok(renewed) = serde_json::from_slice(&body) else {
+                    return Err(unserved("it has another version".to_owned()));
+                };
+                self.take_renewed(renewed);
                 return Ok(());
             }
             Err(error) => error,
         };
 
+        // A refusal comes from the cluster's state. Any other error concerns only this member.
         let refusal = match error.status() {
             StatusCode::FORBIDDEN => Error::Refused(
                 StatusCode::FORBIDDEN,
@@ -211,6 +241,7 @@ impl<R: Runtime> Agent<R> {
         Err(Failure::Refused(refusal))
     }
 
+    /// Records the response to a renewal, and has the catalog compared with the registry.
     fn take_renewed(&self, renewed: Renewed) {
         let Renewed { is_alive, was_alive, grace_seconds, cluster, members, digests } = renewed;
         self.learn_members(members);
@@ -220,6 +251,8 @@ impl<R: Runtime> Agent<R> {
             self.changed(state);
         }
 
+        // With a period of grace, the member has refused the token, and the agent's secret alone
+        // has renewed the lease.
         if let Some(seconds_left) = grace_seconds
             && self.refused_token.is_due(self.runtime.now())
         {
@@ -254,6 +287,7 @@ impl<R: Runtime> Agent<R> {
     pub(super) async fn leave(&self, token: Option<&str>) -> Result<()> {
         let _renewing = self.renewing.lock().await;
         let _updating = self.updating.lock().await;
+
         let request = request("leave", encode(&self.state().registry.sender), token);
         let sending = self.send(&Channel::Updates, &request, Repeat::Always);
         let sent = self.runtime.within(2 * self.interval(), sending).await;
@@ -276,16 +310,17 @@ impl<R: Runtime> Agent<R> {
                 let Some(catalog) = &state.catalog else { continue };
                 let ids = state.registry.entries().keys().chain(catalog.keys());
                 let differs = |id: &&UnitId| state.registry.differs(id, catalog);
-                (
-                    BTreeSet::from_iter(ids.filter(differs).cloned()),
-                    state.status == NodeStatus::Failed,
-                )
+                let ids = BTreeSet::from_iter(ids.filter(differs).cloned());
+                (ids, state.status == NodeStatus::Failed)
             };
 
             let mut has_sent_health = true;
             for id in &ids {
                 has_sent_health &= self.publish(id).await;
             }
+
+            // A failed node revives only once the catalog has its statuses. Otherwise DNS would
+            // name the instances that have died meanwhile.
             let mut state = self.state();
             if has_failed && has_sent_health && state.status == NodeStatus::Failed {
                 state.status = NodeStatus::Recovered;
@@ -303,35 +338,35 @@ impl<R: Runtime> Agent<R> {
             if !state.registry.differs(id, catalog) {
                 return true;
             }
-            let own_token = state.agent_token();
-            // A unit without a token comes from a file, or from a program that has sent none.
-            let mut tokens =
-                match state.registry.entries().get(id).and_then(|own| own.token.clone()) {
-                    Some(token) => vec![Some(token)],
-                    None => vec![state.tokens.default.clone(), own_token.clone()],
-                };
-            tokens.dedup();
-            (state.registry.update_for(id), tokens, own_token)
+            (state.registry.update_for(id), state.tokens_for(id), state.agent_token())
         };
 
-        let (mut health_token, mut refusal) = (own_token, None);
+        let mut health_token = own_token;
+        let mut refusal = None;
         for token in tokens {
             let Err(error) = self.send_update(&update, token.as_deref()).await else { return true };
+            let is_out_of_space = error.status() == StatusCode::INSUFFICIENT_STORAGE;
+            refusal = Some(error);
             // A service that has used up its part of the reserve must not go on with the agent's.
-            if refusal.insert(error).status() == StatusCode::INSUFFICIENT_STORAGE {
+            if is_out_of_space {
                 health_token = token;
                 break;
             }
         }
-        if let Some(error) = refusal.filter(|_| self.failed_updates.is_due(self.runtime.now())) {
+        if let Some(error) = refusal
+            && self.failed_updates.is_due(self.runtime.now())
+        {
             tracing::warn!(id = id.1, %error, "cannot bring the {} into the catalog", id.0.name());
         }
 
+        // The definition has not arrived, but a dead instance must still leave DNS. For the health
+        // alone, a member also accepts the right to the node, or the agent's secret.
         let update = Update { only_health: true, ..update };
         self.send_update(&update, health_token.as_deref()).await.is_ok()
     }
 
-    /// The caller must hold the lock `updating`.
+    /// Sends an update, and records the digest that the catalog has afterwards. The caller must
+    /// hold the lock `updating`.
     async fn send_update(&self, update: &Update, token: Option<&str>) -> Result<()> {
         let request = request("update", encode(update), token);
         let sending = self.send(&Channel::Updates, &request, Repeat::Always);
@@ -339,10 +374,12 @@ impl<R: Runtime> Agent<R> {
         body_of(sent.ok_or_else(|| no_leader("the update has timed out"))??)?;
 
         // Whether the health alone has made the unit equal, the next renewal tells.
-        let state = &mut *self.state();
-        let Some(catalog) = state.catalog.as_mut().filter(|_| !update.only_health) else {
+        if update.only_health {
             return Ok(());
-        };
+        }
+
+        let state = &mut *self.state();
+        let Some(catalog) = &mut state.catalog else { return Ok(()) };
         let id = update.id.clone();
         match update {
             Update { is_removed: true, .. } => catalog.insert(id, REMOVED_DIGEST),
@@ -350,6 +387,23 @@ impl<R: Runtime> Agent<R> {
             Update { unit, .. } => catalog.insert(id, unit.clone().digest()),
         };
         Ok(())
+    }
+}
+
+impl State {
+    /// Returns the tokens with which to try an update of a unit, in order. `None` sends no token.
+    fn tokens_for(&self, id: &UnitId) -> Vec<Option<String>> {
+        // A unit with a token of its own must not be defined with the agent's rights.
+        if let Some(entry) = self.registry.entries().get(id)
+            && let Some(token) = &entry.token
+        {
+            return vec![Some(token.clone())];
+        }
+
+        // The unit is deregistered, or comes from a file or a program that has given no token.
+        let mut tokens = vec![self.tokens.default.clone(), self.agent_token()];
+        tokens.dedup();
+        tokens
     }
 }
 
@@ -368,6 +422,7 @@ pub(super) fn set_token(request: &mut Request<Bytes>, token: Option<&str>) {
     }
 }
 
+/// Returns the body of a response with the status 200. Any other status becomes an error.
 pub(super) fn body_of(response: Response<Bytes>) -> Result<Bytes> {
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),

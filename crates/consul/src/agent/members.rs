@@ -75,7 +75,10 @@ impl Membership {
         for (id, urls) in members.iter_mut().filter(|(_, urls)| urls.is_empty()) {
             *urls = self.learnt.get(id).cloned().unwrap_or_default();
         }
-        std::mem::replace(&mut self.learnt, members) != self.learnt
+
+        let has_changed = members != self.learnt;
+        self.learnt = members;
+        has_changed
     }
 }
 
@@ -131,14 +134,15 @@ impl Members {
     /// Records that a renewal has failed, so that `member` is the last to be tried next.
     pub(super) fn leave(&mut self, member: &Address) {
         self.in_use = None;
-        if let Some(at) = self.addresses.iter().position(|own| own.socket == member.socket) {
+        if let Some(at) = self.addresses.iter().position(|known| known.socket == member.socket) {
             self.first = at + 1;
         }
     }
 
-    /// Returns the addresses in the order in which to try them for a request.
+    /// Returns the addresses in the order in which to try them for a request: by their
+    /// [`Contact`], and among equals the member in use first.
     pub(super) fn in_order(&self) -> Vec<Arc<Address>> {
-        let others = self.in_turn().filter(|own| self.in_use.as_ref() != Some(own));
+        let others = self.in_turn().filter(|address| self.in_use.as_ref() != Some(address));
         let mut order = Vec::from_iter(self.in_use().into_iter().chain(others));
         order.sort_by_key(|address| self.contact(address));
         order
@@ -179,6 +183,7 @@ impl Members {
         self.configured.iter().chain(&self.learnt).filter(is_name).cloned().collect()
     }
 
+    /// Returns all addresses, beginning at the position `first`.
     fn in_turn(&self) -> impl Iterator<Item = Arc<Address>> {
         let (before, after) = self.addresses.split_at(self.first % self.count().max(1));
         after.iter().chain(before).cloned()
@@ -242,12 +247,16 @@ impl<R: Runtime> Agent<R> {
         }
     }
 
-    /// Searches for a member with a leader, for about `timeout`.
+    /// Searches for a member with a leader, for about `timeout`. Takes the first that shows the
+    /// known cluster ID. If none does, the agent may move to the cluster of a configured endpoint
+    /// (rule 3), which is also how a new agent gets its first ID.
     pub(super) async fn find_member(&self, timeout: Duration) -> Result<Arc<Address>> {
         let has_no_address = self.state().members.count() == 0;
         if has_no_address {
             self.runtime.within(timeout, self.has_resolved.notified()).await;
         }
+
+        // The hellos overlap, so an address that does not respond delays the next only briefly.
         let addresses = Vec::from_iter(self.state().members.in_turn());
         let greet = |(at, address): (u32, Arc<Address>)| async move {
             self.runtime.pause(self.interval() / STAGGER_PARTS * at).await;
@@ -256,7 +265,8 @@ impl<R: Runtime> Agent<R> {
         };
         let mut hellos = FuturesUnordered::from_iter((0..).zip(addresses).map(greet));
 
-        let (mut problems, mut other_cluster) = (Vec::new(), None);
+        let mut problems = Vec::new();
+        let mut other_cluster = None;
         while let Some((address, hello)) = hellos.next().await {
             let state = &mut *self.state();
             let known_id = state.registry.membership.cluster_id;
@@ -267,19 +277,23 @@ impl<R: Runtime> Agent<R> {
                 }
                 Ok(Hello { has_leader: false, .. }) => "no cluster leader".to_owned(),
                 Ok(Hello { cluster_id, .. }) if known_id == Some(cluster_id) => return Ok(address),
-                // At the first start, the renewal finds that out, and stops the agent.
+                // An agent whose files count on authentication must not move to a cluster that has
+                // none. At the first start, the renewal finds that out, and stops the agent.
                 Ok(Hello { has_authentication: false, .. })
                     if state.needs_authentication && known_id.is_some() =>
                 {
                     "it belongs to another cluster, which has no authentication".to_owned()
                 }
                 Ok(Hello { cluster_id, .. }) => {
+                    // A learnt address may have passed to a stranger.
                     if state.members.is_configured(&address) {
                         other_cluster = Some((Arc::clone(&address), cluster_id));
                     }
                     "it belongs to another cluster".to_owned()
                 }
             };
+
+            // A new agent has no old cluster whose members it should wait for.
             if known_id.is_none() && other_cluster.is_some() {
                 break;
             }
@@ -299,24 +313,30 @@ impl<R: Runtime> Agent<R> {
 
     /// Whether the agent may give its cluster up for another one, after a search for a leader.
     fn may_move(&self) -> bool {
-        // An election is no reason to give up the node's locks.
+        // An election is no reason to give up the node's locks. So an agent that has had a renewal
+        // answered stays until it is cut off.
         if !self.is_cut_off() && self.state().contact_at.is_some() {
             return false;
         }
 
-        // Nor is a lost quorum. The endpoint may be that of a replaced member, which has passed to
-        // a stranger since. A restore begins with stopping all old members.
+        // Nor is a lost quorum, during which some old member still shows the old cluster ID. The
+        // endpoint may be that of a replaced member, which has passed to a stranger since. A
+        // restore, in contrast, begins with stopping all old members.
         !self.state().members.contacts.values().any(|contact| *contact == Contact::Shown)
     }
 
+    /// Takes a cluster ID, and drops the members and the rights that the old cluster has told of.
     fn adopt_cluster(&self, cluster_id: u64) {
         let state = &mut *self.state();
         let membership = &mut state.registry.membership;
-        if let Some(old_id) = membership.cluster_id.replace(cluster_id) {
-            let (old_id, new_id) = (format!("{old_id:x}"), format!("{cluster_id:x}"));
+        if let Some(old_id) = membership.cluster_id {
+            let old_id = format!("{old_id:x}");
+            let new_id = format!("{cluster_id:x}");
             tracing::warn!(old_id, new_id, "an endpoint has a new cluster ID, as after a restore");
             state.permissions.clear();
         }
+
+        membership.cluster_id = Some(cluster_id);
         membership.learnt.clear();
         state.members.contacts.clear();
         state.members.follow(membership);
@@ -339,8 +359,9 @@ impl<R: Runtime> Agent<R> {
         let is_known = state.registry.membership.cluster_id == Some(cluster_id);
         let contact = if is_known { Contact::Shown } else { Contact::Silent };
         state.members.contacts.insert(address.socket, contact);
-        let (has_leader, has_authentication) =
-            (response.status() == StatusCode::OK, response.body() == "true");
+
+        let has_leader = response.status() == StatusCode::OK;
+        let has_authentication = response.body() == "true";
         Ok(Hello { cluster_id, has_leader, has_authentication })
     }
 
@@ -357,6 +378,8 @@ impl<R: Runtime> Agent<R> {
             let is_shown = state.members.contact(address) == Contact::Shown;
             (state.registry.membership.cluster_id, is_shown || state.members.is_configured(address))
         };
+
+        // The request may hold a token, which a stranger at a learnt address must not see.
         if !is_trusted {
             let hello = self.hello(address, channel).await;
             let hello = hello.map_err(|error| SendError::Unreachable(error.to_string()))?;
@@ -365,13 +388,18 @@ impl<R: Runtime> Agent<R> {
             }
         }
 
-        let expected = known_id.map_or(HeaderValue::from_static(ANY_CLUSTER), HeaderValue::from);
+        let expected = match known_id {
+            Some(id) => HeaderValue::from(id),
+            None => HeaderValue::from_static(ANY_CLUSTER),
+        };
         request.headers_mut().insert(CLUSTER_HEADER, expected);
         let response = self.io.send(address, channel, request).await?;
+
         match cluster_id_in(&response) {
             Some(id) if known_id.is_none_or(|known| known == id) => Ok(response),
             // A member of another cluster has refused the request.
             Some(_) => Err(SendError::Unreachable(stranger())),
+            // Something else has responded, such as a proxy, which may have passed the request on.
             None => Err(SendError::InDoubt(format!("{}: {}", stranger(), response.status()))),
         }
     }
@@ -388,7 +416,9 @@ impl<R: Runtime> Agent<R> {
         request: &Request<Bytes>,
         repeat: Repeat,
     ) -> Result<Response<Bytes>> {
-        let (mut unreachable, mut has_failed, mut deadline) = (0, false, None);
+        let mut unreachable_count = 0;
+        let mut has_retried_at_once = false;
+        let mut deadline = None;
         loop {
             let members = self.state().members.in_order();
             let member = members.first().ok_or_else(|| no_leader("no address is known"))?;
@@ -408,27 +438,36 @@ impl<R: Runtime> Agent<R> {
                 Err(error) => {
                     // Only a renewal decides whether the member is left (invariant 4).
                     self.must_renew.notify_one();
-                    if matches!(error, SendError::Unreachable(_)) {
-                        self.state().members.contacts.insert(member.socket, Contact::Silent);
-                        unreachable += 1;
-                        match unreachable < members.len() {
-                            true => continue,
-                            false => return Err(failure(&error)),
+                    match error {
+                        // The address moves back in the order, so the next round tries another.
+                        SendError::Unreachable(_) => {
+                            self.state().members.contacts.insert(member.socket, Contact::Silent);
+                            unreachable_count += 1;
+                            if unreachable_count >= members.len() {
+                                return Err(failure(&error));
+                            }
+                            continue;
                         }
+                        // A second attempt could apply the request twice.
+                        SendError::InDoubt(_) if repeat == Repeat::UnlessSent => {
+                            return Err(failure(&error));
+                        }
+                        // A member that has died ends all its connections. The next attempt shows
+                        // that, so it follows without a pause.
+                        SendError::InDoubt(_) | SendError::NotSent(_) if !has_retried_at_once => {
+                            has_retried_at_once = true;
+                            continue;
+                        }
+                        SendError::InDoubt(_) | SendError::NotSent(_) => Err(failure(&error)),
                     }
-                    if repeat == Repeat::UnlessSent && matches!(error, SendError::InDoubt(_)) {
-                        return Err(failure(&error));
-                    }
-                    // A member that has died ends all its connections. The next attempt shows that.
-                    if !std::mem::replace(&mut has_failed, true) {
-                        continue;
-                    }
-                    Err(failure(&error))
                 }
             };
 
+            // The member seems short of connections. The request pauses and tries again, for two
+            // intervals from the first such refusal.
             let now = self.runtime.now();
-            let patience = deadline.get_or_insert(now + 2 * self.interval()).saturating_sub(now);
+            let gives_up_at = *deadline.get_or_insert(now + 2 * self.interval());
+            let patience = gives_up_at.saturating_sub(now);
             if patience.is_zero() {
                 return refusal;
             }

@@ -18,7 +18,7 @@ mod config;
 mod costs;
 mod edits;
 #[cfg(test)]
-mod fake_site;
+mod fake_io;
 mod files;
 mod hcl;
 mod health;
@@ -230,7 +230,7 @@ impl State {
     /// Returns the agent's own token. As in Consul, the default token stands in for it.
     fn agent_token(&self) -> Option<String> {
         let Tokens { agent, default, .. } = &self.tokens;
-        [&self.own_token, agent, default].into_iter().flatten().next().cloned()
+        self.own_token.as_ref().or(agent.as_ref()).or(default.as_ref()).cloned()
     }
 }
 
@@ -267,6 +267,7 @@ impl<R: Runtime> Agent<R> {
             registry,
             ..State::default()
         };
+
         let metrics = Arc::<Metrics>::default();
         let agent = Arc::new(Agent {
             runner: Runner::new(runtime.clone(), prober, Arc::clone(&metrics)),
@@ -295,7 +296,9 @@ impl<R: Runtime> Agent<R> {
             options,
             metrics,
         });
-        agent.reload().map(|_| agent)
+
+        agent.reload()?;
+        Ok(agent)
     }
 
     /// Does the agent's background work, until the host has left the cluster.
@@ -317,6 +320,9 @@ impl<R: Runtime> Agent<R> {
             self.has_left.notified().await;
             saved().await
         };
+
+        // The agent stops once it has left and has saved its state, or once `renew` gives up. The
+        // other tasks never end.
         tokio::select! {
             biased;
             result = leave => result,
@@ -358,7 +364,7 @@ impl<R: Runtime> Agent<R> {
         state.registry.set_node(node);
         let left_out = state.registry.replace_files(definitions);
         for problem in &left_out {
-            tracing::error!(problem, "left out a service or a check; mend it, and send SIGHUP");
+            tracing::error!(problem, "left out a service or a check; fix it, and send SIGHUP");
         }
         state.left_out = left_out.len();
         state.tokens = config.tokens;
@@ -387,7 +393,7 @@ impl<R: Runtime> Agent<R> {
         }
     }
 
-    /// Has a change of the registry saved and sent.
+    /// Wakes the tasks that save the registry and send it to the catalog, after a change.
     fn changed(&self, state: &mut State) {
         state.changes += 1;
         self.must_save.notify_one();
@@ -404,6 +410,7 @@ impl<R: Runtime> Agent<R> {
             };
             let result = self.io.save(bytes).await.map_err(|error| error.to_string());
             drop(self.saved.send_replace((changes, result.clone())));
+
             // A full disk must not fail the host's services. The next save writes everything anew.
             if let Err(error) = result {
                 if warnings.is_due(self.runtime.now()) {
@@ -417,12 +424,12 @@ impl<R: Runtime> Agent<R> {
 
     /// Waits until all changes so far are saved (invariant 2).
     async fn until_saved(&self) -> Result<(), Error> {
-        let (changes, mut saved) = (self.state().changes, self.saved.subscribe());
+        let changes = self.state().changes;
+        let mut saved = self.saved.subscribe();
         let last =
             saved.wait_for(|(tried, _)| *tried >= changes).await.expect("the agent has the sender");
-        last.1
-            .clone()
-            .map_err(|error| Error::failed(format!("The agent cannot save its state: {error}")))
+        let (_, result) = last.clone();
+        result.map_err(|error| Error::failed(format!("The agent cannot save its state: {error}")))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -434,8 +441,10 @@ impl Options {
     /// Returns the agent's node. The `registry` has its secret, and its earlier address.
     fn node_with(&self, registry: &Registry, file_meta: &Labels) -> Result<Node, AgentError> {
         let refuse = |text: &str| Err(AgentError(text.to_owned()));
-        let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        if !(1..=253).contains(&self.node.len()) || !self.node.bytes().all(is_of_name) {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        let is_host_name =
+            (1..=253).contains(&self.node.len()) && self.node.bytes().all(is_allowed);
+        if !is_host_name {
             return refuse("the node's name must be a host name; give one with --node");
         }
         if self.endpoints.is_empty() {
@@ -443,19 +452,25 @@ impl Options {
                 "give the members' addresses for Consul's API, as in --endpoints 10.0.0.1:8500",
             );
         }
+
         let saved_address = registry.sender.node.address.parse().ok();
-        let Some(address) = self.address.or(saved_address).filter(|own| !own.is_unspecified())
-        else {
+        let address = self.address.or(saved_address);
+        let Some(address) = address.filter(|address| !address.is_unspecified()) else {
             return refuse(
                 "the host's address is not known; give --advertise one that others reach",
             );
         };
 
-        let (name, id) = (self.node.clone(), registry.sender.id());
-        let mut node = Node { node: name, id, is_implicit: false, ..Node::of_agent(address) };
-        node.meta
-            .get_or_insert_default()
-            .extend(file_meta.clone().into_iter().chain(self.meta.clone()));
+        let mut node = Node {
+            node: self.node.clone(),
+            id: registry.sender.id(),
+            is_implicit: false,
+            ..Node::of_agent(address)
+        };
+        // The options come last, so they replace the files' labels of the same name.
+        let meta = node.meta.get_or_insert_default();
+        meta.extend(file_meta.clone());
+        meta.extend(self.meta.clone());
         Ok(node)
     }
 }

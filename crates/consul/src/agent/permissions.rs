@@ -54,21 +54,33 @@ struct Confirmed {
     at: Option<Duration>,
 }
 
+impl Confirmed {
+    /// Whether the question for `self` was sent before that for `other`.
+    fn is_older_than(&self, other: &Confirmed) -> bool {
+        match (self.at, other.at) {
+            (Some(at), Some(other_at)) => at < other_at,
+            (None, Some(_)) => true,
+            (_, None) => false,
+        }
+    }
+
+    /// Whether the rights are older than `age_max`, or than the agent's start.
+    fn is_due(&self, age_max: Duration, now: Duration) -> bool {
+        self.at.is_none_or(|at| at + age_max < now)
+    }
+}
+
 impl Permissions {
     /// Returns the rights with which an agent starts: the token that has registered a TTL check may
     /// send its heartbeats until the first renewal. So a restart without a quorum fails no check.
     pub(super) fn of_registrations(registry: &Registry, now: Duration) -> Permissions {
         let mut permissions = Permissions::default();
         let rights = Rights { may_read: false, may_write: true };
-        for entry in registry.entries().values().filter(|entry| entry.token.is_some()) {
+        for entry in registry.entries().values() {
+            let Some(token) = &entry.token else { continue };
             if entry.unit.checks.values().any(|check| matches!(check.source, Source::Ttl { .. })) {
                 let scope = entry.unit.scope(&registry.sender.node.node);
-                permissions.remember(
-                    entry.token.as_deref(),
-                    scope,
-                    Confirmed { rights, at: None },
-                    now,
-                );
+                permissions.remember(Some(token), scope, Confirmed { rights, at: None }, now);
             }
         }
         permissions
@@ -81,40 +93,47 @@ impl Permissions {
     fn remember(&mut self, token: Option<&str>, scope: Scope, confirmed: Confirmed, now: Duration) {
         let token = token.map(str::to_owned);
         if self.0.len() >= TOKENS_MAX && !self.0.contains_key(&token) {
-            let least_used = self.0.iter().min_by_key(|(_, own)| own.used_at);
-            let least_used = least_used.map(|(token, _)| token.clone()).expect("there are some");
-            self.0.remove(&least_used);
+            self.evict_least_recently_used();
         }
 
         let new = || Remembered { used_at: now, ..Remembered::default() };
-        let known =
-            self.0.entry(token).or_insert_with(new).scopes.entry(scope).or_insert(confirmed);
-        // Responses may overtake each other.
-        if known.at <= confirmed.at {
+        let remembered = self.0.entry(token).or_insert_with(new);
+        let known = remembered.scopes.entry(scope).or_insert(confirmed);
+        // Responses may overtake each other, and a late one must not bring back a revoked right.
+        if !confirmed.is_older_than(known) {
             *known = confirmed;
         }
     }
 
-    /// Forgets the idle tokens, and the scopes that no longer exist. Returns each token with a
-    /// right that was confirmed before `due_before`, with all its scopes.
+    fn evict_least_recently_used(&mut self) {
+        let oldest = self.0.iter().min_by_key(|(_, remembered)| remembered.used_at);
+        let token = oldest.map(|(token, _)| token.clone()).expect("there are some");
+        self.0.remove(&token);
+    }
+
+    /// Forgets the scopes that no longer exist, and the tokens that are idle or have no scope left.
+    fn forget_unused(&mut self, registry: &Registry, now: Duration) {
+        let existing = registry.scopes();
+        self.0.retain(|_, remembered| {
+            remembered.scopes.retain(|scope, _| existing.contains(scope));
+            now < remembered.used_at + IDLE_TIMEOUT && !remembered.scopes.is_empty()
+        });
+    }
+
+    /// Returns the tokens whose rights a member should confirm again, each with all its scopes and
+    /// that of the node.
     fn due(
-        &mut self,
+        &self,
         registry: &Registry,
-        due_before: Option<Duration>,
+        age_max: Duration,
         now: Duration,
     ) -> Vec<(Option<String>, Vec<Scope>)> {
-        let existing = registry.scopes();
-        self.0.retain(|_, own| {
-            own.scopes.retain(|scope, _| existing.contains(scope));
-            now < own.used_at + IDLE_TIMEOUT && !own.scopes.is_empty()
-        });
-
-        // Every read needs the node's scope, which a token that has only written so far lacks.
         let node = Scope::Node(registry.sender.node.node.clone());
-        let is_old = |own: &Confirmed| own.at.is_none() || own.at < due_before;
         let mut due = Vec::new();
         for (token, Remembered { scopes, .. }) in &self.0 {
-            if scopes.values().any(is_old) || !scopes.contains_key(&node) {
+            let has_old_rights = scopes.values().any(|confirmed| confirmed.is_due(age_max, now));
+            // Every read needs the node's scope, which a token that has only written so far lacks.
+            if has_old_rights || !scopes.contains_key(&node) {
                 let all = BTreeSet::from_iter(scopes.keys().chain([&node]).cloned());
                 due.push((token.clone(), Vec::from_iter(all)));
             }
@@ -124,13 +143,19 @@ impl Permissions {
 }
 
 impl State {
-    /// Whether a member has to judge a request. Until one has answered, the agent's own settings
-    /// tell whether the cluster has authentication.
+    /// Whether the agent has to assume that the cluster has authentication, so that only a member
+    /// can tell what a token may do.
     pub(super) fn has_authentication(&self) -> bool {
-        let is_refused = matches!(&self.status, NodeStatus::Refused(error) if error.status() == StatusCode::FORBIDDEN);
+        // Only a cluster with authentication refuses a token, whatever an earlier renewal has said.
+        if let NodeStatus::Refused(error) = &self.status
+            && error.status() == StatusCode::FORBIDDEN
+        {
+            return true;
+        }
+
         match &self.registry.cluster {
-            _ if is_refused => true,
             Some(cluster) => cluster.has_authentication,
+            // No member has accepted a renewal yet, so the agent goes by its own settings.
             None => self.needs_authentication || self.agent_token().is_some(),
         }
     }
@@ -138,6 +163,7 @@ impl State {
 
 impl<R: Runtime> Agent<R> {
     /// Returns what `token` may do within `scope`, if a member has confirmed that recently.
+    /// The call counts as a use of the token, which delays its [`IDLE_TIMEOUT`].
     pub(super) fn remembered_rights(
         &self,
         state: &mut State,
@@ -148,12 +174,13 @@ impl<R: Runtime> Agent<R> {
         remembered.used_at = self.runtime.now();
         let Confirmed { rights, at } = *remembered.scopes.get(scope)?;
 
+        // Rights age only up to the last renewal, so before the first one they all count.
+        let Some(contact_at) = state.contact_at else { return Some(rights) };
+
+        // That renewal has ended the rights with which the agent has started.
+        let confirmed_at = at?;
         let lifetime = self.options.settings.agent_ttl * 5 / 2;
-        let is_recent = match state.contact_at {
-            Some(contact_at) => at.is_some_and(|at| contact_at <= at + lifetime),
-            None => true,
-        };
-        is_recent.then_some(rights)
+        if contact_at <= confirmed_at + lifetime { Some(rights) } else { None }
     }
 
     /// Returns those of the `scopes` that `token` may read. Asks a member only about the scopes for
@@ -163,7 +190,8 @@ impl<R: Runtime> Agent<R> {
         token: Option<&str>,
         scopes: BTreeSet<Scope>,
     ) -> Result<BTreeSet<Scope>> {
-        let (mut known, mut unknown) = (Vec::new(), Vec::new());
+        let mut known = Vec::new();
+        let mut unknown = Vec::new();
         {
             let state = &mut *self.state();
             if !state.has_authentication() {
@@ -176,13 +204,12 @@ impl<R: Runtime> Agent<R> {
                 }
             }
         }
+
         let query = PermissionQuery { scopes: unknown, is_for_write: false };
         known.extend(self.confirm(token, query).await?);
-        Ok(known
-            .into_iter()
-            .filter(|(_, rights)| rights.may_read)
-            .map(|(scope, _)| scope)
-            .collect())
+
+        let readable = known.into_iter().filter(|(_, rights)| rights.may_read);
+        Ok(readable.map(|(scope, _)| scope).collect())
     }
 
     /// Fails unless a member confirms now that `token` may write all `scopes`.
@@ -208,9 +235,10 @@ impl<R: Runtime> Agent<R> {
                     continue;
                 }
                 let now = self.runtime.now();
-                let due_before = now.checked_sub(self.options.settings.agent_ttl * 3 / 2);
-                permissions.due(registry, due_before, now)
+                permissions.forget_unused(registry, now);
+                permissions.due(registry, self.options.settings.agent_ttl * 3 / 2, now)
             };
+
             for (token, scopes) in due {
                 // After a failure, the token is due again at the next pass.
                 let query = PermissionQuery { scopes, is_for_write: false };
@@ -219,7 +247,8 @@ impl<R: Runtime> Agent<R> {
         }
     }
 
-    /// Asks a member for the rights of `token`, and remembers them.
+    /// Asks a member for the rights of `token`, and remembers them. The member refuses an unknown
+    /// token, and with `is_for_write` also one that may not write all `scopes`.
     async fn confirm(
         &self,
         token: Option<&str>,
@@ -234,11 +263,12 @@ impl<R: Runtime> Agent<R> {
             let permissions = &mut self.state().permissions;
             // A refused write must not erase what the same token may read. Any other refusal says
             // that the token is unknown.
-            if !is_for_write
-                && answer.as_ref().is_err_and(|error| error.status() == StatusCode::FORBIDDEN)
-            {
+            let is_refused =
+                answer.as_ref().is_err_and(|error| error.status() == StatusCode::FORBIDDEN);
+            if is_refused && !is_for_write {
                 permissions.0.remove(&token.map(str::to_owned));
             }
+
             for (scope, rights) in query.scopes.into_iter().zip(answer?) {
                 permissions.remember(token, scope.clone(), Confirmed { rights, at: Some(at) }, at);
                 confirmed.push((scope, rights));
@@ -252,12 +282,16 @@ impl<R: Runtime> Agent<R> {
         if self.is_cut_off() {
             return Err(unconfirmed());
         }
-        let (channel, request) = (channel_of(token), request("permissions", encode(query), token));
+
+        let channel = channel_of(token);
+        let request = request("permissions", encode(query), token);
         let sending = self.send(&channel, &request, Repeat::Always);
         let response =
             self.runtime.within(FORWARD_TIMEOUT, sending).await.ok_or_else(unconfirmed)?;
-        let rights = serde_json::from_slice::<Vec<Rights>>(&body_of(response?)?).ok();
-        let rights = rights.filter(|rights| rights.len() == query.scopes.len());
-        rights.ok_or_else(|| Error::failed("A member has sent rights that the agent cannot read"))
+
+        match serde_json::from_slice::<Vec<Rights>>(&body_of(response?)?) {
+            Ok(rights) if rights.len() == query.scopes.len() => Ok(rights),
+            _ => Err(Error::failed("A member has sent rights that the agent cannot read")),
+        }
     }
 }

@@ -36,7 +36,7 @@ pub struct ProcessOptions {
     pub host_name: String,
     /// Required if an endpoint has `https`. With it, the servers of `retry_join` get that scheme.
     pub tls: Option<Arc<Dialer>>,
-    /// The folder in which the agent keeps its secret, the members and the registrations.
+    /// The directory in which the agent keeps its secret, the members and the registrations.
     pub data_dir: Option<PathBuf>,
     /// The configuration files, and the token file.
     pub files: Files,

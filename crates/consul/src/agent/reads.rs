@@ -44,14 +44,19 @@ impl<R: Runtime> Agent<R> {
         datacenter: String,
     ) -> Result<Page> {
         let mut entries = self.readable_entries(&query, token).await?;
+
+        // A blocking query waits only for an instance that the caller may read. The rights may end
+        // during the wait, so they are checked again.
         if let (Query::AgentService { .. }, Some(wait), [(_, true)]) = (&query, wait, &entries[..])
         {
             self.until_changed(caller, &query, wait).await?;
             entries = self.readable_entries(&query, token).await?;
         }
 
+        // An attempt that needs a thread or more memory says so, and is repeated with that.
         let read = Arc::new(Read { query, entries, datacenter });
-        let (mut memory, mut has_thread) = (ResponseMemory::new(&caller.share), false);
+        let mut memory = ResponseMemory::new(&caller.share);
+        let mut has_thread = false;
         loop {
             let page;
             (page, memory) = match has_thread {
@@ -74,12 +79,15 @@ impl<R: Runtime> Agent<R> {
         }
     }
 
+    /// Returns the entries that `query` shows, each with whether `token` may read it.
     async fn readable_entries(
         &self,
         query: &Query,
         token: Option<&str>,
     ) -> Result<Vec<(Arc<Entry>, bool)>> {
-        let (node, entries) = (&self.options.node, self.entries_of(query));
+        let node = &self.options.node;
+        let entries = self.entries_of(query);
+
         // With the node's scope, an unknown token is refused even if there is nothing to show.
         let mut scopes = BTreeSet::from([Scope::Node(node.clone())]);
         scopes.extend(entries.iter().map(|entry| entry.unit.scope(node)));
@@ -98,7 +106,7 @@ impl<R: Runtime> Agent<R> {
     /// knows.
     async fn until_changed(&self, caller: &Caller, query: &Query, wait: Wait) -> Result<()> {
         let is_unchanged =
-            || self.entries_of(query).iter().any(|own| content_hash(&own.unit) == wait.index);
+            || self.entries_of(query).iter().any(|entry| content_hash(&entry.unit) == wait.index);
         let mut saves = self.saved.subscribe();
         if !is_unchanged() {
             return Ok(());
@@ -125,8 +133,11 @@ impl Read {
     /// the memory too, for the page or for the next attempt.
     fn answer(&self, mut memory: ResponseMemory, place: Place) -> (Result<Page>, ResponseMemory) {
         let sizes = || self.entries.iter().map(|(entry, _)| entry.bytes());
-        let (read_bytes, largest_bytes) = (sizes().sum::<usize>(), sizes().max().unwrap_or(0));
+        let read_bytes = sizes().sum::<usize>();
+        let largest_bytes = sizes().max().unwrap_or(0);
         let is_filtered = matches!(self.query, Query::Filtered(..));
+
+        // Admits an answer of this size. It is called before the answer is begun, and as it grows.
         let mut count = |answer_bytes: usize| {
             let is_long = is_filtered || read_bytes.max(answer_bytes) > INLINE_BYTES_MAX;
             if is_long && place == Place::Inline {

@@ -15,7 +15,7 @@ use crate::state::agents::{
 };
 use crate::state::catalog::{Change, Heartbeat, Registration, maintenance, unknown_id};
 use crate::state::paths::Kind;
-use crate::state::records::{Check, Node, Source, cut};
+use crate::state::records::{Check, Instance, Node, Source, cut};
 
 /// The version of the saved document.
 const VERSION: u32 = 2;
@@ -68,6 +68,10 @@ impl Entry {
     /// Returns the length of the entry's JSON.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    fn is_of_other_service(&self, new: &Instance) -> bool {
+        self.unit.instance.as_ref().is_some_and(|old| old.service != new.service)
     }
 }
 
@@ -151,8 +155,9 @@ impl Registry {
     pub(super) fn differs(&self, id: &UnitId, catalog: &BTreeMap<UnitId, u64>) -> bool {
         match (self.entries.get(id), catalog.get(id)) {
             (None, digest) => digest.is_some(),
+            // The catalog may have a removed instance as hidden, or not at all.
             (Some(entry), digest) if entry.is_removed => {
-                digest.is_some_and(|own| *own != REMOVED_DIGEST)
+                digest.is_some_and(|digest| *digest != REMOVED_DIGEST)
             }
             (Some(entry), digest) => digest != Some(&entry.digest),
         }
@@ -169,62 +174,77 @@ impl Registry {
     /// Returns the update that puts `unit` into the catalog. The checks' definitions stay here.
     fn update_of(&self, id: &UnitId, mut unit: Unit) -> Update {
         self.adopt(&mut unit);
-        if let Some(instance) = unit.instance.as_mut().filter(|own| own.enable_tag_override) {
+
+        // Others may change the tags in the catalog. By this hash, a member can tell whether the
+        // agent's own tags have changed too.
+        if let Some(instance) = &mut unit.instance
+            && instance.enable_tag_override
+        {
             instance.agent_tags = Some(hash_of(&instance.tags));
         }
+
+        // The agent runs the checks and removes critical instances, so the leader must do neither.
         let output_bytes_max = OUTPUTS_BYTES_MAX / unit.checks.len().max(1);
         for check in unit.checks.values_mut().filter(|check| check.source != Source::Maintenance) {
             check.source = Source::Agent { kind: check.source.kind().to_owned() };
             check.deregister_after_ms = None;
             check.output = cut(std::mem::take(&mut check.output), output_bytes_max);
         }
+
         let sender = self.sender.clone();
         Update { sender, id: id.clone(), unit, is_removed: false, only_health: false }
     }
 
     /// Returns the entry that `edit` leads to, without changing anything.
     pub(super) fn plan(&self, edit: &Edit, token: Option<&str>) -> Result<Planned> {
-        let (id, mut entry) = match edit {
+        match edit {
             Edit::Heartbeat(Heartbeat { id, status, output, .. }) => {
                 let mut check = self.check(id)?.clone();
+                // Only a check with a TTL takes heartbeats.
                 Heartbeat::ttl_ms_of(&check)?;
+                // A new output alone is not worth a save and a write to the catalog.
                 if check.status != *status {
-                    (check.status, check.output) = (*status, output.clone());
+                    check.status = *status;
+                    check.output = output.clone();
                 }
-                return Ok(self.with_check(check));
+                Ok(self.with_check(check))
             }
-            Edit::Change(Change::Register(registration)) => self.register(registration, token)?,
+            Edit::Change(Change::Register(registration)) => {
+                self.validate(self.register(registration, token)?)
+            }
             Edit::Change(Change::Remove { kind: Kind::Service, id, .. }) => {
-                return self.service(id).map(|_| ((Kind::Service, id.clone()), Entry::default()));
+                self.service(id)?;
+                Ok(((Kind::Service, id.clone()), Entry::default()))
             }
-            Edit::Change(Change::Remove { id, .. }) => {
-                return Ok(self.without_check(self.check(id)?));
-            }
+            Edit::Change(Change::Remove { id, .. }) => Ok(self.without_check(self.check(id)?)),
             Edit::Change(Change::Maintain { service_id, reason, .. }) => {
-                let entry = service_id.as_ref().map(|id| self.service(id)).transpose()?;
-                let instance = entry.and_then(|entry| entry.unit.instance.as_ref());
-                let check = maintenance(
-                    &self.sender.node.node,
-                    instance,
-                    reason.as_deref().unwrap_or_default(),
-                );
-                if reason.is_some() {
-                    self.with_check(check)
-                } else {
-                    return Ok(self.without_check(&check));
+                let instance = match service_id {
+                    Some(id) => self.service(id)?.unit.instance.as_ref(),
+                    None => None,
+                };
+                // A maintenance is a check. A reason begins it, and the lack of one ends it.
+                let node = &self.sender.node.node;
+                match reason {
+                    Some(reason) => {
+                        self.validate(self.with_check(maintenance(node, instance, reason)))
+                    }
+                    None => Ok(self.without_check(&maintenance(node, instance, ""))),
                 }
             }
             Edit::Change(other) => unreachable!("no route of an agent leads to {other:?}"),
-        };
+        }
+    }
+
+    /// Completes an entry that may have grown. Fails if the members would never accept it, or if
+    /// the registry has no room for it.
+    fn validate(&self, (id, mut entry): Planned) -> Result<Planned> {
         self.adopt(&mut entry.unit);
-        // What the members would never accept is refused now.
         let update = encode(&self.update_of(&id, entry.unit.clone()));
         parse_update(&update)?;
-        let others =
-            self.entries.iter().filter(|(other, _)| **other != id).map(|(_, other)| other.bytes);
-        if update.len() > BODY_BYTES_MAX / 2
-            || others.sum::<usize>() + encode(&entry).len() > BYTES_MAX
-        {
+
+        let others = self.entries.iter().filter(|(other_id, _)| **other_id != id);
+        let others_bytes: usize = others.map(|(_, other)| other.bytes).sum();
+        if update.len() > BODY_BYTES_MAX / 2 || others_bytes + encode(&entry).len() > BYTES_MAX {
             return Err(Error::bad_request(
                 "An agent takes 256 KiB for a service with its checks, and 4 MiB for all",
             ));
@@ -235,16 +255,19 @@ impl Registry {
     /// Returns the scopes in which a change would write: that of its new unit, that of the unit
     /// which it replaces, and those of the units from which it takes the ID of a check.
     pub(super) fn scopes_touched_by(&self, (id, Entry { unit, .. }): &Planned) -> BTreeSet<Scope> {
-        let is_touched = |(old_id, old): &(&UnitId, &Arc<Entry>)| {
-            *old_id == id || old.unit.checks.keys().any(|check| unit.checks.contains_key(check))
-        };
-        let old_units = self.entries.iter().filter(is_touched).map(|(_, old)| &old.unit);
-        let new_unit = Some(unit).filter(|unit| !unit.is_empty());
-
         let node = &self.sender.node.node;
-        let mut scopes =
-            BTreeSet::from_iter(old_units.chain(new_unit).map(|unit| unit.scope(node)));
-        // Ending a maintenance of the node that has not begun touches no unit.
+        let mut scopes = BTreeSet::new();
+        if !unit.is_empty() {
+            scopes.insert(unit.scope(node));
+        }
+        for (old_id, old) in &self.entries {
+            if old_id == id || old.unit.shares_check_id_with(unit) {
+                scopes.insert(old.unit.scope(node));
+            }
+        }
+
+        // Ending a maintenance of the node that has not begun touches no unit. It still needs a
+        // right, so that no change passes without one.
         if scopes.is_empty() {
             scopes.insert(Scope::Node(node.clone()));
         }
@@ -256,25 +279,29 @@ impl Registry {
         if self.entries.get(&id).is_some_and(|old| **old == entry) {
             return false;
         }
-        // An ID of a check is unique within the node.
-        let is_taken = |check: &String| entry.unit.checks.contains_key(check);
-        let loses_checks = |(other_id, other): &(&UnitId, &Arc<Entry>)| {
-            **other_id != id && other.unit.checks.keys().any(is_taken)
-        };
-        let losers = self.entries.iter().filter(loses_checks);
-        for (other_id, mut other) in
-            Vec::from_iter(losers.map(|(id, own)| (id.clone(), Entry::clone(own))))
-        {
-            other.unit.checks.retain(|check, _| !is_taken(check));
+
+        // An ID of a check is unique within the node, so other units lose those that this one has.
+        let mut losers = Vec::new();
+        for (other_id, other) in &self.entries {
+            if *other_id != id && other.unit.shares_check_id_with(&entry.unit) {
+                losers.push((other_id.clone(), Entry::clone(other)));
+            }
+        }
+        for (other_id, mut other) in losers {
+            other.unit.checks.retain(|check_id, _| !entry.unit.checks.contains_key(check_id));
             self.insert(other_id, other);
         }
-        // A removed instance must not return because its successor answers on its port.
-        if let Some(new) = entry.unit.instance.as_ref().filter(|_| !self.entries.contains_key(&id))
+
+        // A removed instance must not return because its successor answers on its port. So a new
+        // instance deletes the removed ones with its port.
+        if let Some(new) = &entry.unit.instance
+            && !self.entries.contains_key(&id)
         {
             let is_replaced =
                 |old: &Entry| old.unit.instance.as_ref().is_some_and(|old| old.has_port_of(new));
             self.entries.retain(|_, old| !(old.is_removed && is_replaced(old)));
         }
+
         self.insert(id, entry);
         true
     }
@@ -282,12 +309,14 @@ impl Registry {
     /// Puts these definitions in place of those that files have given before. Returns why each of
     /// those that are left out cannot be served.
     pub(super) fn replace_files(&mut self, definitions: Vec<Definition>) -> Vec<String> {
-        let (mut from_files, mut problems) = (BTreeSet::new(), Vec::new());
-        let mut unchecked = BTreeSet::new();
+        let mut from_files = BTreeSet::new();
+        let mut problems = Vec::new();
+        // The services to which a definition belongs that is left out.
+        let mut incomplete = BTreeSet::new();
         for definition in definitions {
             let ids = definition.ids();
             let Definition { origin, service_id, registration, token } = definition;
-            let edit = registration.map(|own| Edit::Change(Change::Register(own)));
+            let edit = registration.map(Change::Register).map(Edit::Change);
             match edit.and_then(|edit| self.plan(&edit, token.as_deref())) {
                 Ok((id, entry)) => {
                     self.put(id, entry);
@@ -295,16 +324,20 @@ impl Registry {
                 }
                 Err(error) => {
                     problems.push(format!("{origin}: {error}"));
-                    unchecked.extend(service_id.map(|id| (Kind::Service, id)));
+                    incomplete.extend(service_id.map(|id| (Kind::Service, id)));
                 }
             }
         }
 
-        // Without one of its checks, a service would stay in DNS after it has died.
+        // What the files no longer define is removed. So is an incomplete service, because without
+        // one of its checks it would stay in DNS after it has died.
         let mut surplus = Vec::from_iter(self.from_files.difference(&from_files).cloned());
-        for id in unchecked.into_iter().filter(|id| from_files.remove(id)) {
-            problems.push(format!("the service {:?}: one of its checks is left out", id.1));
-            surplus.push(id);
+        for id in incomplete {
+            let was_registered = from_files.remove(&id);
+            if was_registered {
+                problems.push(format!("the service {:?}: one of its checks is left out", id.1));
+                surplus.push(id);
+            }
         }
         for (kind, id) in surplus {
             let removal = Edit::Change(Change::Remove { kind, node: String::new(), id });
@@ -312,6 +345,7 @@ impl Registry {
                 self.put(id, entry);
             }
         }
+
         self.from_files = from_files;
         problems
     }
@@ -325,43 +359,50 @@ impl Registry {
 
     fn without_check(&self, check: &Check) -> (UnitId, Entry) {
         let id = Unit::id_of(check);
-        let mut entry = self.entries.get(&id).map(|own| Entry::clone(own)).unwrap_or_default();
+        let mut entry = self.entries.get(&id).map(|entry| Entry::clone(entry)).unwrap_or_default();
         entry.unit.checks.remove(&check.id);
         (id, entry)
     }
 
-    /// As on a member, a check that is registered again keeps its status, and a maintenance stays.
-    fn register(
-        &self,
-        registration: &Registration,
-        token: Option<&str>,
-    ) -> Result<(UnitId, Entry)> {
+    /// Returns the entry that a registration leads to. The registration defines an instance, or a
+    /// check of the node, or adds checks to an instance that exists.
+    fn register(&self, registration: &Registration, token: Option<&str>) -> Result<Planned> {
         let Registration { instance, checks, replaces_checks, .. } = registration;
-        let id = instance
-            .as_ref()
-            .map_or_else(|| Unit::id_of(&checks[0]), |own| (Kind::Service, own.id.clone()));
-        let is_same_service = |old: &Entry| {
-            old.unit.instance.iter().zip(instance).all(|(old, new)| old.service == new.service)
+        let id = match instance {
+            Some(instance) => (Kind::Service, instance.id.clone()),
+            None => Unit::id_of(&checks[0]),
         };
-        let old = self
-            .entries
-            .get(&id)
-            .map(Arc::as_ref)
-            .filter(|old| (instance.is_none() || !old.is_removed) && is_same_service(old));
+
+        // An instance inherits nothing from one with its ID that is removed, or of another service.
+        let old = match (self.entries.get(&id), instance) {
+            (Some(old), Some(new)) if old.is_removed || old.is_of_other_service(new) => None,
+            (old, _) => old.map(Arc::as_ref),
+        };
         let mut entry = old.cloned().unwrap_or_default();
-        if instance.is_some() || id.0 == Kind::Check {
+
+        let only_adds_checks = instance.is_none() && id.0 != Kind::Check;
+        if only_adds_checks {
+            if old.is_none() {
+                return Err(Error::not_found(format!("ServiceID {:?} does not exist", id.1)));
+            }
+            // A further check leaves the service's token in place, unless it brings a newer one.
+            if let Some(token) = token {
+                entry.token = Some(token.to_owned());
+            }
+        } else {
             entry.unit.instance.clone_from(instance);
-        } else if old.is_none() {
-            return Err(Error::not_found(format!("ServiceID {:?} does not exist", id.1)));
-        }
-        // A further check leaves the service's token in place, unless it brings a newer one.
-        if instance.is_some() || id.0 == Kind::Check || token.is_some() {
             entry.token = token.map(str::to_owned);
         }
-        entry.unit.checks.retain(|_, old| !replaces_checks || old.source == Source::Maintenance);
+
+        // As on a member, a maintenance stays, and a check that is registered again keeps its
+        // status.
+        if *replaces_checks {
+            entry.unit.checks.retain(|_, check| check.source == Source::Maintenance);
+        }
         for mut check in checks.iter().cloned() {
             if let Some(old) = old.and_then(|old| old.unit.checks.get(&check.id)) {
-                (check.status, check.output) = (old.status, old.output.clone());
+                check.status = old.status;
+                check.output = old.output.clone();
             }
             entry.unit.checks.insert(check.id.clone(), check);
         }
@@ -390,7 +431,7 @@ impl Registry {
         for check in checks.values_mut() {
             check.node.clone_from(&self.sender.node.node);
             check.service_name =
-                instance.as_ref().map(|own| own.service.clone()).unwrap_or_default();
+                instance.as_ref().map(|instance| instance.service.clone()).unwrap_or_default();
         }
     }
 }

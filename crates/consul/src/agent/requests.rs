@@ -54,8 +54,9 @@ impl<R: Runtime> HttpServer for Agent<R> {
     async fn answer(self: Arc<Self>, caller: Caller, head: Parts, body: Bytes) -> Response<Bytes> {
         self.metrics.requests.increment();
         caller.share.count_request();
+
         let parameters = Parameters::of(&head.uri);
-        let response = match Box::pin(self.answer_itself(&caller, &head, &parameters, &body)).await
+        let response = match Box::pin(self.answer_locally(&caller, &head, &parameters, &body)).await
         {
             Ok(Some(page)) if parameters.has("pretty") && may_indent(&page) => {
                 Ok(response_of(Page { body: indent(&caller, page.body).await, ..page }))
@@ -64,6 +65,7 @@ impl<R: Runtime> HttpServer for Agent<R> {
             Ok(None) => self.forward(&caller, head, &parameters, body).await,
             Err(error) => Err(error),
         };
+
         let response = response
             .unwrap_or_else(|error| response_of(Page::text(error.status(), error.to_string())));
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
@@ -87,7 +89,11 @@ impl<R: Runtime> DnsServer for Agent<R> {
             let state = self.state();
             (state.members.in_order(), state.tokens.dns.clone().or(state.tokens.default.clone()))
         };
-        let (mut members, channel) = (members.iter(), channel_of(token.as_deref()));
+        let channel = channel_of(token.as_deref());
+
+        // Each round asks one more member, while the earlier ones may still respond. A round ends
+        // with a failure, or after `DNS_PATIENCE`.
+        let mut members = members.iter();
         let first_response = async {
             let mut asked = FuturesUnordered::new();
             loop {
@@ -95,23 +101,29 @@ impl<R: Runtime> DnsServer for Agent<R> {
                     let request = link::request(endpoint, packet.to_vec(), token.as_deref());
                     asked.push(self.exchange(member, &channel, request));
                 }
-                if let Some(sent) = self.runtime.within(DNS_PATIENCE, asked.next()).await
-                    && let Ok(Ok(body)) = sent?.map(link::body_of)
-                {
-                    return Some(body);
+                match self.runtime.within(DNS_PATIENCE, asked.next()).await {
+                    Some(Some(Ok(response))) if response.status() == StatusCode::OK => {
+                        return Some(response.into_body());
+                    }
+                    // All members have been asked, and all have failed.
+                    Some(None) => return None,
+                    Some(Some(_)) | None => {}
                 }
             }
         };
+
         match self.runtime.within(DNS_TIMEOUT, first_response).await.flatten() {
-            Some(body) => (1..=usize::from(u16::MAX)).contains(&body.len()).then(|| body.into()),
+            // The member has no reply to this packet, or has sent more than a DNS message holds.
+            Some(body) if body.is_empty() || body.len() > usize::from(u16::MAX) => None,
+            Some(body) => Some(body.into()),
             None => dns::server_failure(packet, transport),
         }
     }
 }
 
 impl<R: Runtime> Agent<R> {
-    /// Returns `None` if the request is for a member.
-    async fn answer_itself(
+    /// Answers a request from the agent's own state. Returns `None` if the request is for a member.
+    async fn answer_locally(
         self: &Arc<Self>,
         caller: &Caller,
         head: &Parts,
@@ -119,13 +131,17 @@ impl<R: Runtime> Agent<R> {
         body: &Bytes,
     ) -> Result<Option<Page>> {
         let Some(endpoint) = head.uri.path().strip_prefix("/v1/agent/") else {
-            return self.admit_to_member(head.uri.path()).map(|()| None);
+            self.require_forwardable(head.uri.path())?;
+            return Ok(None);
         };
+
         let done = Ok(Some(Page::text(StatusCode::OK, "")));
         let sent_token = token_of(head, parameters).map(String::from_utf8_lossy);
         let token = self.token_or_default(sent_token.as_deref());
         let require_node =
             || self.require_write(token.as_deref(), vec![Scope::Node(self.options.node.clone())]);
+
+        // The parser below is that of the members, so the agent's own endpoints come first.
         match (&head.method, endpoint) {
             (&Method::PUT, "reload") => {
                 require_node().await?;
@@ -143,12 +159,15 @@ impl<R: Runtime> Agent<R> {
             _ => {}
         }
 
+        // The parser needs the cluster's datacenter and domain, which the renewals have told.
         let cluster = self.state().registry.cluster.clone();
         let mut settings = self.options.settings.clone();
         if let Some(ClusterFacts { datacenter, domain, .. }) = cluster.clone() {
             (settings.datacenter, settings.domain) = (datacenter, domain);
         }
-        let (origin, settings) = (Ipv4Addr::LOCALHOST.into(), &settings);
+        let settings = &settings;
+        let origin = Ipv4Addr::LOCALHOST.into();
+
         match (Request { head, parameters, body, origin, settings }).call()? {
             Call::Agent(change) => {
                 self.edit(&Edit::Change(change), sent_token.as_deref()).await.and(done)
@@ -178,12 +197,13 @@ impl<R: Runtime> Agent<R> {
     }
 
     /// Refuses the requests outside `/v1/agent/` that the agent does not forward.
-    fn admit_to_member(&self, path: &str) -> Result<()> {
+    fn require_forwardable(&self, path: &str) -> Result<()> {
         // Another agent would take this one for a member.
         if path.starts_with("/v1/jangada/") {
             return Err(Error::not_found("This is an agent, and not a member"));
         }
-        // The session would depend on the lease of another host, or on none.
+
+        // While the node is refused, a session would depend on another host's lease, or on none.
         match (&self.state().status, path) {
             (NodeStatus::Refused(error), "/v1/session/create") => Err(error.clone()),
             _ => Ok(()),
@@ -195,6 +215,8 @@ impl<R: Runtime> Agent<R> {
         sent_token.map(str::to_owned).or_else(|| self.state().tokens.default.clone())
     }
 
+    /// Sends a program's request to a member, with the program's token or else the default token.
+    /// The member decides what that token may do.
     async fn forward(
         &self,
         caller: &Caller,
@@ -202,22 +224,27 @@ impl<R: Runtime> Agent<R> {
         parameters: &Parameters,
         body: Bytes,
     ) -> Result<Response<Bytes>> {
-        // The holder of a lock repeats its query a few times before it stops, which must be quick.
+        // An agent that is cut off fails requests at once. The holder of a lock repeats its query a
+        // few times before it stops, and must have stopped before the lease ends.
         let cut_off = || Err(Error::failed("No cluster leader can be reached"));
-        let is_about_members =
-            ["/v1/status/", "/v1/agent/members"].iter().any(|own| head.uri.path().starts_with(own));
+        let is_about_members = head.uri.path().starts_with("/v1/status/")
+            || head.uri.path().starts_with("/v1/agent/members");
         let needs_quorum = !parameters.has("stale") && !is_about_members;
         if needs_quorum && self.is_cut_off() {
             return cut_off();
         }
 
-        // All programs have the same address, so only their tokens tell them apart.
+        // The limiter shares its resources between clients. All programs have the same address, so
+        // only their tokens tell them apart.
         let sent_token = token_of(&head, parameters).map(String::from_utf8_lossy);
         let token = self.token_or_default(sent_token.as_deref());
         let channel = channel_of(token.as_deref());
-        if let (Some(_), Channel::Client(name)) = (&sent_token, &channel) {
+        if sent_token.is_some()
+            && let Channel::Client(name) = &channel
+        {
             caller.share.identify(name);
         }
+
         let wait = parameters.wait().ok().flatten().map(|wait| wait.timeout);
         if wait.is_some() {
             caller.require_lasting_connection()?;
@@ -228,6 +255,8 @@ impl<R: Runtime> Agent<R> {
         if sent_token.is_none() {
             link::set_token(&mut request, token.as_deref());
         }
+
+        // A read or the renewal of a session may take effect twice, but no other request.
         let is_harmless =
             head.method == Method::GET || head.uri.path().starts_with("/v1/session/renew/");
         let repeat = if is_harmless { Repeat::Always } else { Repeat::UnlessSent };
@@ -242,10 +271,13 @@ impl<R: Runtime> Agent<R> {
         };
 
         // A token that no member has accepted must not give its sender a share of its own.
-        let is_accepted = response.as_ref().is_ok_and(|own| own.status() != StatusCode::FORBIDDEN);
-        if let Some(remote) = caller.remote.filter(|_| !is_accepted) {
+        let is_accepted =
+            response.as_ref().is_ok_and(|response| response.status() != StatusCode::FORBIDDEN);
+        if !is_accepted && let Some(remote) = caller.remote {
             caller.share.identify_by_address(remote.ip());
         }
+
+        // These headers concern only the connection between the agent and the member.
         let mut response = response?;
         for name in
             [header::CONNECTION.as_str(), header::TRANSFER_ENCODING.as_str(), CLUSTER_HEADER]

@@ -48,7 +48,7 @@ struct Idle {
 /// The files that an agent reads.
 #[derive(Clone, Debug, Default)]
 pub struct Files {
-    /// Configuration files, and folders of such files.
+    /// Configuration files, and directories of such files.
     pub config_paths: Vec<PathBuf>,
     /// The file with the agent's token.
     pub token_file: Option<PathBuf>,
@@ -248,9 +248,9 @@ impl AgentIo for System {
     }
 
     fn save(&self, state: Vec<u8>) -> BoxFuture<'_, io::Result<()>> {
-        let folder = self.data_dir.clone();
+        let directory = self.data_dir.clone();
         let write = move || {
-            let next = folder.join(STATE_FILE).with_extension("new");
+            let next = directory.join(STATE_FILE).with_extension("new");
             let mut file = OpenOptions::new()
                 .write(true)
                 .create(true)
@@ -259,8 +259,8 @@ impl AgentIo for System {
                 .open(&next)?;
             file.write_all(&state)?;
             file.sync_all()?;
-            std::fs::rename(next, folder.join(STATE_FILE))?;
-            File::open(folder)?.sync_all()
+            std::fs::rename(next, directory.join(STATE_FILE))?;
+            File::open(directory)?.sync_all()
         };
         Box::pin(async { tokio::task::spawn_blocking(write).await? })
     }
@@ -302,7 +302,7 @@ async fn read_body(mut body: Incoming, share: Option<Share>) -> io::Result<Bytes
     })
 }
 
-/// Returns the file at `path`, or the files of JSON and HCL in that folder, sorted by name.
+/// Returns the file at `path`, or the files of JSON and HCL in that directory, sorted by name.
 fn files_at(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);

@@ -11,7 +11,7 @@ use jangada_store::Store;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use super::fake_site::{Clock, NODE, Peer, Site, request};
+use super::fake_io::{Clock, FakeIo, NODE, Peer, request};
 use super::{Agent, AgentError};
 use crate::storage::Identity;
 
@@ -22,38 +22,38 @@ const USERS: [(&str, &str); 4] =
 /// The TTL of the instances' checks.
 const TTL_SECONDS: u64 = 1800;
 
-/// A site with an agent that runs.
-struct Host {
-    site: Arc<Site>,
+/// An agent that runs, with its network and its disk.
+struct TestAgent {
+    io: Arc<FakeIo>,
     agent: Arc<Agent<Clock>>,
     running: JoinHandle<Result<(), AgentError>>,
 }
 
-impl Host {
-    async fn start(site: Arc<Site>) -> Host {
-        let agent = site.open_agent();
+impl TestAgent {
+    async fn start(io: Arc<FakeIo>) -> TestAgent {
+        let agent = io.open_agent();
         let running = tokio::spawn(Arc::clone(&agent).run());
         pass_seconds(1).await;
-        Host { site, agent, running }
+        TestAgent { io, agent, running }
     }
 
     /// Starts in a cluster with the [`USERS`], and registers an instance `a` of `web` that passes.
-    async fn with_users() -> Host {
-        let site = Site::new();
-        site.surroundings().token = Some("host");
+    async fn with_users() -> TestAgent {
+        let io = FakeIo::new();
+        io.surroundings().token = Some("host");
         for (name, prefix) in USERS {
-            add_user(&site, name, prefix);
+            add_user(&io, name, prefix);
         }
-        apply(&site, Command::Auth(AuthCommand::Enable { key: TokenKey([1; 32]) }));
+        apply(&io, Command::Auth(AuthCommand::Enable { key: TokenKey([1; 32]) }));
 
-        let host = Host::start(site).await;
+        let host = TestAgent::start(io).await;
         assert_eq!(host.register("web", "web", "a").await, 200);
         host
     }
 
-    async fn restart(self) -> Host {
+    async fn restart(self) -> TestAgent {
         self.running.abort();
-        Host::start(self.site).await
+        TestAgent::start(self.io).await
     }
 
     async fn ask(&self, token: &str, line: &str, body: &str) -> (u16, String) {
@@ -86,27 +86,26 @@ impl Host {
     }
 
     async fn catalog(&self, path: &str) -> Value {
-        let response =
-            self.site.ask_member(request("root", &format!("GET {path}?stale"), "")).await;
+        let response = self.io.ask_member(request("root", &format!("GET {path}?stale"), "")).await;
         serde_json::from_slice(response.body()).expect("it is JSON")
     }
 
     fn set_quorum(&self, has_quorum: bool) {
         let error = (!has_quorum).then_some(RequestError::NoLeader);
-        self.site.member.api.script(|script| {
+        self.io.member.api.script(|script| {
             (script.proposals, script.barriers, script.lessor) = (error, error, error);
         });
     }
 
     fn revoke(&self, token: &str) {
         let Identity::Token(key) = Identity::of_secret(token.as_bytes()) else { unreachable!() };
-        apply(&self.site, Command::DeleteRange(DeleteRangeRequest { key, ..Default::default() }));
+        apply(&self.io, Command::DeleteRange(DeleteRangeRequest { key, ..Default::default() }));
     }
 
     /// Lets the cluster have a second member at 10.0.0.2, of which the next renewal tells.
     async fn add_member(&self) {
-        self.site.member.merge_urls([(1, vec!["http://10.0.0.2:8500".to_owned()])].into());
-        self.site.surroundings().peers.insert(2, Peer::Member);
+        self.io.member.merge_urls([(1, vec!["http://10.0.0.2:8500".to_owned()])].into());
+        self.io.surroundings().peers.insert(2, Peer::Member);
         pass_seconds(3).await;
     }
 }
@@ -116,14 +115,14 @@ async fn pass_seconds(seconds: u64) {
 }
 
 /// Applies a command as root.
-fn apply(site: &Site, command: Command) {
-    let revision = site.member.api.store().read().auth().revision();
+fn apply(io: &FakeIo, command: Command) {
+    let revision = io.member.api.store().read().auth().revision();
     let root = AuthInfo { user: "root".to_owned(), revision };
-    let reply = site.member.api.apply(&Command::Authenticated(root, Box::new(command)));
+    let reply = io.member.api.apply(&Command::Authenticated(root, Box::new(command)));
     reply.result.expect("root may do it");
 }
 
-fn add_user(site: &Site, name: &str, prefix: &str) {
+fn add_user(io: &FakeIo, name: &str, prefix: &str) {
     let (key, range_end) =
         (format!("/consul/{prefix}").into(), format!("/consul/{prefix}~").into());
     let permission = Permission { kind: PermissionKind::ReadWrite, key, range_end };
@@ -133,52 +132,52 @@ fn add_user(site: &Site, name: &str, prefix: &str) {
         AuthCommand::RoleGrantPermission { role: name.into(), permission },
         AuthCommand::UserGrantRole { name: name.into(), role: name.into() },
     ] {
-        apply(site, Command::Auth(command));
+        apply(io, Command::Auth(command));
     }
-    add_token(site, name, name);
+    add_token(io, name, name);
 }
 
-fn add_token(site: &Site, token: &str, user: &str) {
+fn add_token(io: &FakeIo, token: &str, user: &str) {
     let Identity::Token(key) = Identity::of_secret(token.as_bytes()) else { unreachable!() };
     apply(
-        site,
+        io,
         Command::Put(PutRequest { key, value: user.to_owned().into(), ..Default::default() }),
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_agent_tries_every_address_of_a_name_and_keeps_the_members_that_it_learns() {
-    let host = Host::start(Site::new()).await;
-    assert_eq!(host.site.surroundings().sent[0].0, 0, "the dead address is the first");
+    let host = TestAgent::start(FakeIo::new()).await;
+    assert_eq!(host.io.surroundings().sent[0].0, 0, "the dead address is the first");
     assert_eq!(host.gauge("alive").await, 1);
 
     host.add_member().await;
-    host.site.surroundings().peers.remove(&1);
+    host.io.surroundings().peers.remove(&1);
     let host = host.restart().await;
     assert_eq!(host.gauge("alive").await, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_learnt_address_that_has_passed_to_another_cluster_gets_no_token() {
-    let host = Host::with_users().await;
+    let host = TestAgent::with_users().await;
     host.add_member().await;
-    host.site.surroundings().peers = [(2, Peer::Stranger)].into();
-    host.site.surroundings().sent.clear();
+    host.io.surroundings().peers = [(2, Peer::Stranger)].into();
+    host.io.surroundings().sent.clear();
 
     pass_seconds(60).await;
     assert_eq!(host.status("web", "GET kv/a?stale").await, 500);
     assert_eq!(host.gauge("alive").await, 0);
-    let sent = &host.site.surroundings().sent;
+    let sent = &host.io.surroundings().sent;
     assert!(sent.contains(&(2, false)) && !sent.contains(&(2, true)), "{sent:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_configured_endpoint_with_a_new_cluster_id_drops_the_learnt_members() {
-    let host = Host::start(Site::new()).await;
+    let host = TestAgent::start(FakeIo::new()).await;
     host.add_member().await;
     assert_eq!(host.gauge("member_addresses").await, 3);
 
-    host.site.surroundings().peers = [(1, Peer::Stranger)].into();
+    host.io.surroundings().peers = [(1, Peer::Stranger)].into();
     pass_seconds(5).await;
     assert_eq!(host.gauge("member_addresses").await, 3, "this may be an election");
     pass_seconds(15).await;
@@ -187,11 +186,11 @@ async fn a_configured_endpoint_with_a_new_cluster_id_drops_the_learnt_members() 
 
 #[tokio::test(start_paused = true)]
 async fn an_agent_stays_with_a_cluster_that_has_only_lost_its_quorum() {
-    let host = Host::start(Site::new()).await;
+    let host = TestAgent::start(FakeIo::new()).await;
     host.add_member().await;
-    host.site.surroundings().peers.insert(1, Peer::Stranger);
+    host.io.surroundings().peers.insert(1, Peer::Stranger);
     host.set_quorum(false);
-    host.site.member.api.script(|script| script.leader = None);
+    host.io.member.api.script(|script| script.leader = None);
 
     pass_seconds(60).await;
     assert_eq!(host.gauge("member_addresses").await, 3);
@@ -199,10 +198,10 @@ async fn an_agent_stays_with_a_cluster_that_has_only_lost_its_quorum() {
 
 #[tokio::test(start_paused = true)]
 async fn an_agent_that_denies_by_default_moves_to_no_cluster_without_authentication() {
-    let host = Host::with_users().await;
-    host.site.surroundings().file = r#"acl { default_policy = "deny" }"#.to_owned();
+    let host = TestAgent::with_users().await;
+    host.io.surroundings().file = r#"acl { default_policy = "deny" }"#.to_owned();
     assert_eq!(host.status("host", "PUT agent/reload").await, 200);
-    host.site.surroundings().peers = [(1, Peer::Stranger)].into();
+    host.io.surroundings().peers = [(1, Peer::Stranger)].into();
 
     pass_seconds(60).await;
     assert_eq!(host.status("", "GET kv/a?stale").await, 500);
@@ -211,13 +210,13 @@ async fn an_agent_that_denies_by_default_moves_to_no_cluster_without_authenticat
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_for_a_limit_is_no_death_but_cuts_lock_holders_off_on_time() {
-    let host = Host::start(Site::new()).await;
-    host.site.surroundings().peers.insert(1, Peer::Limited);
-    host.site.surroundings().sent.clear();
+    let host = TestAgent::start(FakeIo::new()).await;
+    host.io.surroundings().peers.insert(1, Peer::Limited);
+    host.io.surroundings().sent.clear();
 
     pass_seconds(7).await;
     assert_eq!(host.status("", "GET kv/lock").await, 429);
-    assert!(host.site.surroundings().sent.iter().all(|(address, _)| *address == 1));
+    assert!(host.io.surroundings().sent.iter().all(|(address, _)| *address == 1));
     pass_seconds(4).await;
     assert_eq!(
         host.ask("", "GET kv/lock", "").await,
@@ -227,9 +226,9 @@ async fn a_refusal_for_a_limit_is_no_death_but_cuts_lock_holders_off_on_time() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_outlasts_its_token_for_less_than_an_hour() {
-    let host = Host::with_users().await;
+    let host = TestAgent::with_users().await;
     let pass_minutes = async |minutes: u64| {
-        host.site.member.api.script(|script| script.time_ms += minutes * 60_000);
+        host.io.member.api.script(|script| script.time_ms += minutes * 60_000);
         pass_seconds(3).await;
         (host.gauge("alive").await, host.gauge("token_refused").await)
     };
@@ -237,8 +236,8 @@ async fn a_node_outlasts_its_token_for_less_than_an_hour() {
     assert_eq!([pass_minutes(0).await, pass_minutes(50).await], [(1, 1); 2]);
 
     // A new token is read without a signal, and its loss begins a new hour.
-    add_token(&host.site, "next", "host");
-    host.site.surroundings().token = Some("next");
+    add_token(&host.io, "next", "host");
+    host.io.surroundings().token = Some("next");
     assert_eq!(pass_minutes(0).await, (1, 0));
     host.revoke("next");
     assert_eq!([pass_minutes(0).await, pass_minutes(58).await], [(1, 1); 2]);
@@ -247,12 +246,12 @@ async fn a_node_outlasts_its_token_for_less_than_an_hour() {
 
 #[tokio::test(start_paused = true)]
 async fn an_operator_ends_a_node_without_a_token_at_once() {
-    let host = Host::with_users().await;
+    let host = TestAgent::with_users().await;
     host.revoke("host");
     pass_seconds(3).await;
     for (token, status) in [("web", 403), ("root", 200)] {
         let force = request(token, &format!("PUT agent/force-leave/{NODE}"), "");
-        assert_eq!(host.site.ask_member(force).await.status(), status);
+        assert_eq!(host.io.ask_member(force).await.status(), status);
     }
     pass_seconds(10).await;
     assert_eq!((host.gauge("alive").await, host.published().await), (0, Value::Null));
@@ -260,7 +259,7 @@ async fn an_operator_ends_a_node_without_a_token_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn statuses_stay_true_after_all_tokens_of_a_host_have_ended() {
-    let host = Host::with_users().await;
+    let host = TestAgent::with_users().await;
     host.revoke("host");
     host.revoke("web");
     pass_seconds(TTL_SECONDS + 5).await;
@@ -269,7 +268,7 @@ async fn statuses_stay_true_after_all_tokens_of_a_host_have_ended() {
 
 #[tokio::test(start_paused = true)]
 async fn without_a_quorum_remembered_rights_serve_only_reads_and_heartbeats() {
-    let host = Host::with_users().await;
+    let host = TestAgent::with_users().await;
     assert_eq!(host.status("db", "PUT agent/check/fail/service:a").await, 403);
     pass_seconds(300).await;
     host.set_quorum(false);
@@ -290,7 +289,7 @@ async fn without_a_quorum_remembered_rights_serve_only_reads_and_heartbeats() {
 
 #[tokio::test(start_paused = true)]
 async fn a_revoked_token_changes_nothing_at_once_and_loses_all_rights_within_a_minute() {
-    let host = Host::with_users().await;
+    let host = TestAgent::with_users().await;
     assert_eq!(host.status("web", "GET agent/services").await, 200);
     host.revoke("web");
     assert_eq!(host.status("web", "PUT agent/service/deregister/a").await, 403);
@@ -302,7 +301,7 @@ async fn a_revoked_token_changes_nothing_at_once_and_loses_all_rights_within_a_m
 
 #[tokio::test(start_paused = true)]
 async fn taking_an_id_needs_the_right_to_both_services() {
-    let host = Host::with_users().await;
+    let host = TestAgent::with_users().await;
     assert_eq!(host.register("db", "db", "a").await, 403);
     assert_eq!(host.register("web", "db", "a").await, 403);
     assert_eq!(host.register("root", "db", "a").await, 200);
@@ -310,7 +309,7 @@ async fn taking_an_id_needs_the_right_to_both_services() {
 
 #[tokio::test(start_paused = true)]
 async fn without_authentication_a_change_needs_no_member() {
-    let host = Host::start(Site::new()).await;
+    let host = TestAgent::start(FakeIo::new()).await;
     host.set_quorum(false);
     assert_eq!(host.register("", "web", "a").await, 200);
 
@@ -321,9 +320,9 @@ async fn without_authentication_a_change_needs_no_member() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_store_takes_statuses_and_returns_but_no_new_instance() {
-    let host = Host::with_users().await;
+    let host = TestAgent::with_users().await;
     let (action, kind) = (AlarmAction::Activate, AlarmKind::NoSpace);
-    apply(&host.site, Command::Alarm { action, member: 1, kind });
+    apply(&host.io, Command::Alarm { action, member: 1, kind });
     assert_eq!(host.register("db", "db", "b").await, 200);
 
     host.status("web", "PUT agent/check/fail/service:a").await;
@@ -338,14 +337,14 @@ async fn a_full_store_takes_statuses_and_returns_but_no_new_instance() {
 
 #[tokio::test(start_paused = true)]
 async fn a_service_that_the_agent_cannot_serve_is_left_out_and_the_others_go_on() {
-    let site = Site::new();
-    site.surroundings().file = r#"
+    let io = FakeIo::new();
+    io.surroundings().file = r#"
         service { name = "proxy" kind = "connect-proxy" }
         service { name = "script" check { args = ["true"] interval = "1s" } }
         service { name = "web" ports = [{ name = "a", port = 1 }, { name = "b", port = 2, default = true }] }
     "#
     .to_owned();
-    let host = Host::start(site).await;
+    let host = TestAgent::start(io).await;
 
     assert_eq!(host.gauge("definitions_left_out").await, 2);
     assert!(host.ask("", "PUT agent/reload", "").await.1.contains("left out"));
@@ -356,7 +355,7 @@ async fn a_service_that_the_agent_cannot_serve_is_left_out_and_the_others_go_on(
 
 #[tokio::test(start_paused = true)]
 async fn a_host_leaves_with_the_right_to_its_node_and_its_locks_keep_their_delay() {
-    let host = Host::with_users().await;
+    let host = TestAgent::with_users().await;
     let (_, created) = host.ask("root", "PUT session/create", "").await;
     let acquire = |created: &str| {
         let created: Value = serde_json::from_str(created).expect("it is JSON");
@@ -369,8 +368,8 @@ async fn a_host_leaves_with_the_right_to_its_node_and_its_locks_keep_their_delay
     assert_eq!(host.catalog("catalog/nodes").await, json!([]));
     assert_eq!(host.catalog("kv/lock").await[0]["Session"], Value::Null);
 
-    let created = host.site.ask_member(request("root", "PUT session/create", "")).await;
+    let created = host.io.ask_member(request("root", "PUT session/create", "")).await;
     let again = request("root", &acquire(&String::from_utf8_lossy(created.body())), "");
-    assert_eq!(host.site.ask_member(again).await.body(), "false");
+    assert_eq!(host.io.ask_member(again).await.body(), "false");
     assert_eq!(host.running.await.expect("it does not panic"), Ok(()));
 }

@@ -15,11 +15,11 @@ use crate::member::{Caller, Consistency, Member, work};
 use crate::queries::{Answer, Page, Query};
 use crate::state::agents::{
     ClusterFacts, MemberUrls, NodeLease, PermissionQuery, Renewal, Renewed, Scope, Sender, Unit,
-    Update,
+    UnitId, Update,
 };
 use crate::state::catalog::Registration;
 use crate::state::paths::Kind;
-use crate::state::records::{Check, Instance, Node, OUTPUT_BYTES_MAX, Source};
+use crate::state::records::{Check, Node, OUTPUT_BYTES_MAX, Source};
 use crate::state::sessions::SERF_HEALTH;
 use crate::storage::Identity;
 
@@ -58,13 +58,15 @@ impl AgentCall {
             "hello" => AgentCall::Hello,
             "renew" => {
                 let renewal: Renewal = parse(body)?;
-                check(&renewal.sender).map(|()| AgentCall::Renew(renewal))?
+                check(&renewal.sender)?;
+                AgentCall::Renew(renewal)
             }
             "update" => AgentCall::Update(Box::new(parse_update(body)?)),
             "permissions" => AgentCall::Permissions(parse_permission_query(body)?),
             "leave" => {
                 let sender = parse(body)?;
-                check(&sender).map(|()| AgentCall::Leave(sender))?
+                check(&sender)?;
+                AgentCall::Leave(sender)
             }
             _ => return Ok(None),
         }))
@@ -109,28 +111,55 @@ pub(crate) fn parse_update(body: &[u8]) -> Result<Update> {
     let Update { sender: Sender { node, .. }, id, unit, .. } = &update;
     // One more may mark a maintenance.
     check_count(unit.checks.len().saturating_sub(1))?;
-    let service = unit.instance.as_ref().map_or("", |instance| &instance.service);
-    let is_own_instance = |own: &Instance| {
-        (Kind::Service, &own.id, &own.node, own.removed_ms) == (id.0, &id.1, &node.node, None)
-    };
-    let is_own_check = |(key, own): (&String, &Check)| {
-        (key, &own.node, &*own.service_name, &Unit::id_of(own))
-            == (&own.id, &node.node, service, id)
-            && matches!(own.source, Source::Agent { .. } | Source::Maintenance)
-            && (own.removed_ms, own.deregister_after_ms) == (None, None)
-            && own.output.len() <= OUTPUT_BYTES_MAX
-    };
-    if unit.checks.contains_key(SERF_HEALTH) || (id.0, &*id.1) == (Kind::Check, SERF_HEALTH) {
+
+    let is_serf_health = id.0 == Kind::Check && id.1 == SERF_HEALTH;
+    if is_serf_health || unit.checks.contains_key(SERF_HEALTH) {
         return Err(Error::bad_request("Invalid check: serfHealth is the agent's own check"));
     }
-    let is_valid = !id.1.is_empty()
-        && (unit.is_empty() || service.is_empty() == (id.0 == Kind::Check))
-        && unit.instance.iter().all(is_own_instance)
-        && unit.checks.iter().all(is_own_check);
-    if !is_valid {
+    if !is_unit_of(unit, id, &node.node) {
         return Err(Error::bad_request("The records of the update do not belong together"));
     }
-    check_names(node, unit).map(|()| update)
+    check_names(node, unit)?;
+    Ok(update)
+}
+
+/// Whether `unit` has only records that an agent may send for the unit `id` on `node`.
+fn is_unit_of(unit: &Unit, id: &UnitId, node: &str) -> bool {
+    let (kind, name) = id;
+    if name.is_empty() {
+        return false;
+    }
+
+    // A check of the node has no service, and any other unit has one. An empty unit is a removal.
+    let service = unit.instance.as_ref().map_or("", |instance| &instance.service);
+    let is_node_check = *kind == Kind::Check;
+    if !unit.is_empty() && service.is_empty() != is_node_check {
+        return false;
+    }
+
+    if let Some(instance) = &unit.instance {
+        let belongs = *kind == Kind::Service && instance.id == *name && instance.node == node;
+        if !belongs || instance.removed_ms.is_some() {
+            return false;
+        }
+    }
+
+    unit.checks.iter().all(|(check_id, check)| {
+        let belongs = check.id == *check_id
+            && check.node == node
+            && check.service_name == service
+            && Unit::id_of(check) == *id;
+        belongs && is_result_only(check)
+    })
+}
+
+/// Whether `check` only reports a result of bounded size. It must give the leader nothing to probe,
+/// to expire or to remove, because the agent does all that.
+fn is_result_only(check: &Check) -> bool {
+    matches!(check.source, Source::Agent { .. } | Source::Maintenance)
+        && check.removed_ms.is_none()
+        && check.deregister_after_ms.is_none()
+        && check.output.len() <= OUTPUT_BYTES_MAX
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
@@ -138,11 +167,13 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
         .map_err(|error| Error::bad_request(format!("Request decode failed: {error}")))
 }
 
+/// Fails unless the node and the unit would be valid in a registration.
 fn check_names(node: &Node, unit: &Unit) -> Result<()> {
     if node.node.is_empty() || node.is_implicit {
         return Err(Error::bad_request("Must provide node"));
     }
-    let (node, instance) = (node.clone(), unit.instance.clone());
+    let node = node.clone();
+    let instance = unit.instance.clone();
     let checks = unit.checks.values().cloned().collect();
     register(Registration { node, keeps_node: true, instance, checks, replaces_checks: true })
         .map(drop)
@@ -154,7 +185,9 @@ async fn renew_node<B: MemberApi>(
     caller: &Caller,
     renewal: Renewal,
 ) -> Result<Page> {
-    let (settings, renewal) = (&member.settings, Arc::new(renewal));
+    let settings = &member.settings;
+    let renewal = Arc::new(renewal);
+
     // The agent must be able to tell this member, which still serves stale reads, from a paused
     // one.
     if member.is_cut_off() {
@@ -164,13 +197,18 @@ async fn renew_node<B: MemberApi>(
         require_authentication(member).await?;
     }
 
+    // The store may still have a lease that has ended on the leader. The transaction then runs
+    // again, and treats that lease as gone.
     let mut ended = None;
     let (is_alive, was_alive, grace_seconds) = loop {
         match find_lease(member, caller, &renewal, ended).await? {
-            NodeLease::Running { id: lease, .. } if !renew(member, lease).await? => {
+            NodeLease::Running { id: lease, grace_seconds } => {
+                let is_renewed = renew(member, lease).await?;
+                if is_renewed {
+                    break (true, true, grace_seconds);
+                }
                 ended = Some(lease);
             }
-            NodeLease::Running { grace_seconds, .. } => break (true, true, grace_seconds),
             NodeLease::Started => break (true, false, None),
             NodeLease::Ended => break (false, false, None),
         }
@@ -216,20 +254,26 @@ async fn find_lease<B: MemberApi>(
     renewal: &Arc<Renewal>,
     ended: Option<i64>,
 ) -> Result<NodeLease> {
-    let (own, ttl) = (Arc::clone(renewal), member.settings.agent_ttl);
+    let ttl = member.settings.agent_ttl;
+    let own = Arc::clone(renewal);
     let refusal = match member.write(caller, &work(move |txn| own.run(txn, ttl, ended))).await {
         Ok((lease, _)) => return Ok(lease),
         Err(error) => with_status_for_space(error),
     };
 
+    // No role limits the second attempt, so both of its forms check the agent's secret.
     let own = Arc::clone(renewal);
     let fallback = match refusal.status() {
         StatusCode::FORBIDDEN => work(move |txn| own.run_without_token(txn, ttl)),
         StatusCode::INSUFFICIENT_STORAGE => work(move |txn| {
-            Ok(NodeLease::Running { id: own.sender.prove(txn)?.1, grace_seconds: None })
+            let (_, id) = own.sender.prove(txn)?;
+            Ok(NodeLease::Running { id, grace_seconds: None })
         }),
         _ => return Err(refusal),
     };
+
+    // The secret keeps only a running lease. If it does not help, the agent gets the first refusal,
+    // which names the cause.
     match member.write(&as_agent(caller), &fallback).await {
         Ok((NodeLease::Running { id, .. }, _)) if Some(id) == ended => Err(refusal),
         Ok((lease, _)) => Ok(lease),
@@ -247,9 +291,13 @@ async fn update_unit<B: MemberApi>(
     let update = Arc::new(update);
     let own = Arc::clone(&update);
     let mut written = member.write(caller, &work(move |txn| own.run(txn))).await;
+
     let is_refused = written.as_ref().is_err_and(|error| error.status() == StatusCode::FORBIDDEN);
     if is_refused && update.only_health {
-        let by_secret = work(move |txn| update.sender.prove(txn).and_then(|_| update.run(txn)));
+        let by_secret = work(move |txn| {
+            update.sender.prove(txn)?;
+            update.run(txn)
+        });
         written = member.write(&as_agent(caller), &by_secret).await;
     }
     written.map(drop).map_err(with_status_for_space)

@@ -90,9 +90,13 @@ pub(crate) fn answer<B: MemberApi>(
     let head = &head;
     let parameters = &Parameters::of(&head.uri);
     let settings = &*member.settings;
+
+    // The token is not checked here. Each transaction looks it up, and applies its user's roles.
     if let Some(secret) = token_of(head, parameters) {
         caller.identity = Identity::of_secret(secret);
     }
+
+    // An agent names the cluster for which its request is meant, and gets this member's ID back.
     let origin = settings.node_address(caller.remote.expect("a client has an address").ip());
     let expected_id = head.headers.get(CLUSTER_HEADER);
     let cluster_id = expected_id.map(|_| member.api.status().cluster_id.into());
@@ -103,6 +107,7 @@ pub(crate) fn answer<B: MemberApi>(
         )),
         _ => Request { head, parameters, body: &body, origin, settings }.call(),
     };
+
     let line = [head.method.as_str(), " ", head.uri.path()].concat();
     let summary = RequestSummary { line, is_pretty: parameters.has("pretty"), cluster_id };
     async move {
@@ -111,6 +116,7 @@ pub(crate) fn answer<B: MemberApi>(
             Ok(call) => execute(&member, &caller, call).await,
             Err(error) => Err(error),
         };
+
         let (mut page, index) = answered.unwrap_or_else(|error| {
             match error.status() {
                 StatusCode::FORBIDDEN => member.audit_refusal(&caller, user, &summary.line, &error),
@@ -119,6 +125,7 @@ pub(crate) fn answer<B: MemberApi>(
             }
             (Page::text(error.status(), error.to_string()), None)
         });
+
         page.body = match summary.is_pretty && may_indent(&page) {
             true => Box::pin(indent(&caller, page.body)).await,
             false => charge_body(&caller, page.body),
@@ -178,8 +185,11 @@ pub(crate) fn token_of<'a>(head: &'a Parts, parameters: &'a Parameters) -> Optio
 fn admit(caller: &Caller, user: Option<&str>) -> Result<()> {
     let Some(user) = user else { return Ok(()) };
     caller.share.identify(&user.into());
-    let refusal = || Error::Refused(StatusCode::TOO_MANY_REQUESTS, "rate limit exceeded".into());
-    caller.share.is_within_rate(user).then_some(()).ok_or_else(refusal)
+    let is_admitted = caller.share.is_within_rate(user);
+    if !is_admitted {
+        return Err(Error::Refused(StatusCode::TOO_MANY_REQUESTS, "rate limit exceeded".into()));
+    }
+    Ok(())
 }
 
 /// Executes a call. Returns the response, with its index if the call is a query.

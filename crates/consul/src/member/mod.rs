@@ -352,7 +352,10 @@ impl<B: MemberApi> Member<B> {
         if !matches!(caller.identity, Identity::Token(_)) || !self.api.store().is_auth_enabled() {
             return None;
         }
-        Box::pin(self.run(caller, &work(|_| Ok(())))).await.1.user.map(|auth| auth.user)
+
+        // Every transaction begins by looking up its user, so an empty one will do.
+        let (_, plan) = Box::pin(self.run(caller, &work(|_| Ok(())))).await;
+        plan.user.map(|auth| auth.user)
     }
 }
 

@@ -129,18 +129,26 @@ pub(super) fn select(
     if !txn.may_all(Right::Read, &prefix)? {
         return Ok(entries);
     }
-    // The instances are ordered by node, so each node is read once.
-    let (mut path, mut host) = (String::new(), None);
+
+    // The instances are ordered by node, so each node is read once. `host` is that of the last
+    // instance, or `None` if that node is missing or not selected.
+    let mut last_path = String::new();
+    let mut host = None;
     for instance in txn.records::<Instance>(&prefix)? {
         if !selection.tags.iter().all(|tag| instance.has_tag(tag)) {
             continue;
         }
-        if std::mem::replace(&mut path, paths::node(&instance.node)) != path {
-            host = Host::read(txn, &instance.node, wanted)?;
-            host.take_if(|host| !selection.nodes.matches(&host.node));
+        let path = paths::node(&instance.node);
+        if path != last_path {
+            last_path = path;
+            let found = Host::read(txn, &instance.node, wanted)?;
+            host = found.filter(|host| selection.nodes.matches(&host.node));
         }
-        entries.extend(host.clone().map(|host| Entry { instance, host, checks: Vec::new() }));
+        if let Some(host) = &host {
+            entries.push(Entry { instance, host: Rc::clone(host), checks: Vec::new() });
+        }
     }
+
     if wanted == Checks::Read && !entries.is_empty() {
         let mut checks = BTreeMap::<String, Vec<_>>::new();
         for check in txn.records::<Check>(&paths::checks_of_service(&selection.service))? {

@@ -70,9 +70,16 @@ impl Unit {
         self.instance.is_none() && self.checks.is_empty()
     }
 
+    /// Whether both units have a check with the same ID.
+    pub(crate) fn shares_check_id_with(&self, other: &Unit) -> bool {
+        self.checks.keys().any(|id| other.checks.contains_key(id))
+    }
+
     /// Returns a hash of the unit, without the tags if others may change them.
     pub(crate) fn digest(mut self) -> u64 {
-        if let Some(instance) = self.instance.as_mut().filter(|own| own.enable_tag_override) {
+        if let Some(instance) = &mut self.instance
+            && instance.enable_tag_override
+        {
             instance.tags.clear();
         }
         hash_of(&self)
@@ -139,7 +146,8 @@ impl PermissionQuery {
         };
         let mut all = Vec::new();
         for scope in &self.scopes {
-            let (may_read, may_write) = (may(Right::Read, scope)?, may(Right::Write, scope)?);
+            let may_read = may(Right::Read, scope)?;
+            let may_write = may(Right::Write, scope)?;
             if self.is_for_write && !may_write {
                 return Err(Error::PermissionDenied);
             }
@@ -173,7 +181,8 @@ impl Sender {
     /// Returns the check that stands for this agent while it lives.
     fn serf_health(&self) -> Check {
         // The address tells apart two hosts that were copied from one image.
-        let (agent, address) = (self.id(), self.node.address.clone());
+        let address = self.node.address.clone();
+        let agent = self.id();
         Check {
             node: self.node.node.clone(),
             id: SERF_HEALTH.to_owned(),
@@ -194,24 +203,29 @@ impl Sender {
     }
 
     /// Whether `holder` is the `serfHealth` of this agent.
-    fn is(&self, holder: &Check) -> bool {
+    fn owns(&self, holder: &Check) -> bool {
         let Source::Lease { agent, address, .. } = &holder.source else { return false };
-        (agent, address) == (&self.id(), &self.node.address)
+        *agent == self.id() && *address == self.node.address
     }
 
     /// Returns this agent's `serfHealth` and its lease. Fails unless the lease is running, and was
     /// started with this agent's secret.
     pub(crate) fn prove(&self, txn: &mut Transaction<'_>) -> Result<(Check, i64)> {
-        let own = self.holder(txn)?.filter(|holder| self.is(holder));
-        let own = own.ok_or(Error::PermissionDenied)?;
-        let lease = timers::lease(txn, &own.path())?.ok_or(Error::PermissionDenied)?;
-        Ok((own, lease))
+        let Some(holder) = self.holder(txn)? else { return Err(Error::PermissionDenied) };
+        if !self.owns(&holder) {
+            return Err(Error::PermissionDenied);
+        }
+
+        // The secret alone must not revive a node that has failed.
+        let lease = timers::lease(txn, &holder.path())?.ok_or(Error::PermissionDenied)?;
+        Ok((holder, lease))
     }
 
-    /// Removes the agent's node, unless another agent has that name.
+    /// Removes the agent's node, unless another agent has that name. The removal needs the right to
+    /// write the node.
     pub(crate) fn leave(&self, txn: &mut Transaction<'_>) -> Result<()> {
         match self.holder(txn)? {
-            Some(holder) if !self.is(&holder) => Ok(()),
+            Some(holder) if !self.owns(&holder) => Ok(()),
             _ => Change::RemoveNode(self.node.node.clone()).run(txn),
         }
     }
@@ -266,7 +280,8 @@ pub(crate) enum NodeLease {
 }
 
 impl Renewal {
-    /// Gives the node to the agent, unless another one holds it. `ended` is as for a heartbeat.
+    /// Gives the node to the agent, unless another one holds it. `ended` is a lease that the caller
+    /// has failed to renew. It counts as ended, although the store may still have it.
     pub(crate) fn run(
         &self,
         txn: &mut Transaction<'_>,
@@ -275,6 +290,7 @@ impl Renewal {
     ) -> Result<NodeLease> {
         let Renewal { sender, revives, .. } = self;
         txn.require(Right::Write, &paths::node(&sender.node.node))?;
+
         let check = sender.serf_health();
         let path = check.path();
         let lease = timers::lease(txn, &path)?.filter(|lease| Some(*lease) != ended);
@@ -284,15 +300,17 @@ impl Renewal {
         if let Some(holder) = holder {
             txn.use_reserve();
             match lease {
-                Some(_) if !sender.is(&holder) => return Err(taken(&holder)),
+                Some(_) if !sender.owns(&holder) => return Err(taken(&holder)),
                 Some(id) => {
-                    // The agent has a valid token again.
+                    // The agent has a valid token again, which ends the period of grace.
                     if holder.source != check.source {
                         save_check(txn, &check)?;
                     }
                     return Ok(NodeLease::Running { id, grace_seconds: None });
                 }
-                None if *revives && sender.is(&holder) => {}
+                // The agent has sent its statuses since the lease has ended.
+                None if *revives && sender.owns(&holder) => {}
+                // The sender gets the node, but it stays failed, because the statuses may be old.
                 None => {
                     let output = LEASE_ENDED.to_owned();
                     put_check(txn, Check { status: Status::Critical, output, ..check })?;
@@ -300,6 +318,8 @@ impl Renewal {
                 }
             }
         }
+
+        // No agent has held the node before, or the node revives.
         put_check(txn, check)?;
         timers::start(txn, &path, ttl.as_millis() as u64).map(|()| NodeLease::Started)
     }
@@ -314,10 +334,11 @@ impl Renewal {
         let Source::Lease { token_lost_ms, .. } = &mut check.source else {
             unreachable!("a holder has a lease")
         };
-        let (now_ms, is_first) = (txn.time_ms()?, token_lost_ms.is_none());
-        let elapsed =
-            Duration::from_millis(now_ms.saturating_sub(*token_lost_ms.get_or_insert(now_ms)));
-        if is_first {
+
+        let now_ms = txn.time_ms()?;
+        let elapsed = Duration::from_millis(now_ms.saturating_sub(token_lost_ms.unwrap_or(now_ms)));
+        if token_lost_ms.is_none() {
+            *token_lost_ms = Some(now_ms);
             txn.use_reserve();
             save_check(txn, &Check { output: TOKEN_LOST.to_owned(), ..check })?;
         }
@@ -350,33 +371,46 @@ impl Update {
     pub(crate) fn run(&self, txn: &mut Transaction<'_>) -> Result<()> {
         match self.sender.holder(txn)? {
             None => return Err(Error::failed("Missing node registration")),
-            Some(holder) if !self.sender.is(&holder) => return Err(taken(&holder)),
+            Some(holder) if !self.sender.owns(&holder) => return Err(taken(&holder)),
             Some(_) => {}
         }
+
         let mut old = self.stored(txn)?;
-        let is_same =
+        let has_same_definition =
             old.clone().digest_of_definition() == self.unit.clone().digest_of_definition();
-        if !is_same && !self.only_health && !self.unit.is_empty() {
+        let is_removal = self.unit.is_empty();
+        if !has_same_definition && !self.only_health && !is_removal {
             return self.define(txn, old);
         }
 
-        if !txn.may(Right::Write, &paths::node(&self.sender.node.node))? {
-            let instance = old.instance.as_ref().ok_or(Error::PermissionDenied)?;
-            txn.require_all(Right::Write, &paths::service(&instance.service))?;
-        }
+        // What follows checks no rights, so this is the only check.
+        self.require_node_or_service(txn, &old)?;
         txn.use_reserve();
-        if self.unit.is_empty() {
+        if is_removal {
             return self.remove(txn, old);
         }
+
+        // The agent has an instance that the catalog hides as removed, so the instance returns.
         if let Some(instance) = old.instance.clone().filter(Record::is_hidden) {
             // An old definition must not return in place of a new one.
-            if !is_same {
+            if !has_same_definition {
                 return Ok(());
             }
             removals::mark(txn, instance, None)?;
             old = self.stored(txn)?;
         }
         self.update_health(txn, &old)
+    }
+
+    /// Fails unless the user may write the sender's node, or the service of the `stored` unit.
+    fn require_node_or_service(&self, txn: &Transaction<'_>, stored: &Unit) -> Result<()> {
+        if txn.may(Right::Write, &paths::node(&self.sender.node.node))? {
+            return Ok(());
+        }
+        match &stored.instance {
+            Some(instance) => txn.require_all(Right::Write, &paths::service(&instance.service)),
+            None => Err(Error::PermissionDenied),
+        }
     }
 
     /// Deletes the unit. A critical instance is only hidden, so that it needs no room to return.
@@ -413,6 +447,8 @@ impl Update {
             }
         }
 
+        // A maintenance is the only check that may be new. Its record is made here, and only the
+        // reason comes from the agent, so no definition gets in without the right to it.
         let begun = maintenance(&self.sender.node.node, old.instance.as_ref(), "");
         let Some(Check { notes, .. }) = self.unit.checks.get(&begun.id) else { return Ok(()) };
         let entry = Kind::Check.entry(&begun.node, &begun.id);
@@ -423,9 +459,12 @@ impl Update {
         Ok(())
     }
 
+    /// Returns the unit as the catalog has it.
     fn stored(&self, txn: &mut Transaction<'_>) -> Result<Unit> {
-        let (node, (kind, id)) = (&self.sender.node.node, &self.id);
-        let (mut instance, mut checks) = (None, Vec::new());
+        let node = &self.sender.node.node;
+        let (kind, id) = &self.id;
+        let mut instance = None;
+        let mut checks = Vec::new();
         if *kind == Kind::Check {
             checks.extend(txn.record::<Check>(&paths::check("", node, "", id))?);
         } else if let Some(stored) = on_node::<Instance>(txn, *kind, node, id)? {
@@ -436,16 +475,19 @@ impl Update {
         Ok(Unit { instance, checks })
     }
 
+    /// Replaces the unit `old`. [`put_instance`] and [`put_check`] check the user's rights.
     fn define(&self, txn: &mut Transaction<'_>, old: Unit) -> Result<()> {
         if let Some(mut instance) = self.unit.instance.clone() {
-            if let Some(old) = old
-                .instance
-                .filter(|old| old.agent_tags.is_some() && old.agent_tags == instance.agent_tags)
+            // The tags that others have set stay for as long as the agent's own are unchanged.
+            if let Some(old) = old.instance
+                && old.agent_tags.is_some()
+                && old.agent_tags == instance.agent_tags
             {
                 instance.tags = old.tags;
             }
             put_instance(txn, &instance)?;
         }
+
         let mut surplus = old.checks.values().filter(|old| !self.unit.checks.contains_key(&old.id));
         surplus.try_for_each(|check| erase_check(txn, check))?;
         self.unit.checks.values().try_for_each(|check| put_check(txn, check.clone()))

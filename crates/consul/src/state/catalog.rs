@@ -188,7 +188,7 @@ pub(crate) fn may_check(txn: &Transaction<'_>, right: Right, check: &Check) -> R
 }
 
 fn require_check(txn: &Transaction<'_>, check: &Check) -> Result<()> {
-    may_check(txn, Right::Write, check)?.then_some(()).ok_or(Error::PermissionDenied)
+    if may_check(txn, Right::Write, check)? { Ok(()) } else { Err(Error::PermissionDenied) }
 }
 
 /// Stores a node, unless it is unchanged, or it exists and `keeps_old` is set. An implicit node
@@ -211,14 +211,23 @@ pub(super) fn put_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Re
     let Instance { node, id, .. } = instance;
     let path = instance.path();
     let old = on_node::<Instance>(txn, Kind::Service, node, id)?;
-    let kept = old.as_ref().and_then(|old| old.agent_tags).filter(|_| instance.enable_tag_override);
-    let instance = &Instance { agent_tags: instance.agent_tags.or(kept), ..instance.clone() };
+
+    // A client that overrides the tags of an agent's instance leaves the hash of the agent's own.
+    let mut instance = instance.clone();
+    if instance.agent_tags.is_none() && instance.enable_tag_override {
+        instance.agent_tags = old.as_ref().and_then(|old| old.agent_tags);
+    }
+    let instance = &instance;
+
     match old {
         Some(old) if *old == *instance => return Ok(()),
         Some(old) if old.path() == path && !old.is_hidden() => {}
         old => {
             // The new instance replaces one with its ID that is removed, or of another service.
-            old.map_or(Ok(()), |old| remove_instance(txn, &old))?;
+            // That needs the right to the old instance's service too.
+            if let Some(old) = old {
+                remove_instance(txn, &old)?;
+            }
             txn.put(&Kind::Service.entry(node, id), path.clone());
         }
     }
@@ -236,11 +245,15 @@ pub(super) fn put_check(txn: &mut Transaction<'_>, mut check: Check) -> Result<(
     let old = match on_node::<Check>(txn, Kind::Check, &check.node, &check.id)? {
         Some(old) if old.path() == path => Some(old.value),
         old => {
-            old.map_or(Ok(()), |old| remove_check(txn, &old))?;
+            // To take the ID from another owner's check, the user needs the right to that too.
+            if let Some(old) = old {
+                remove_check(txn, &old)?;
+            }
             txn.put(&Kind::Check.entry(&check.node, &check.id), path.clone());
             None
         }
     };
+
     if let Some(old) = &old
         && matches!(check.source, Source::Ttl { .. } | Source::Probe(_))
     {
@@ -273,7 +286,7 @@ pub(crate) fn remove_instance(txn: &mut Transaction<'_>, instance: &Instance) ->
     erase_instance(txn, instance)
 }
 
-/// Deletes an instance with its checks and its index entry.
+/// Deletes an instance with its checks and its index entry, without checking any rights.
 pub(super) fn erase_instance(txn: &mut Transaction<'_>, instance: &Instance) -> Result<()> {
     txn.records::<Check>(&instance.checks())?
         .iter()
@@ -292,7 +305,8 @@ fn remove_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
     erase_check(txn, check)
 }
 
-/// Deletes a check with its index entry and its TTL, and ends the sessions that depend on it.
+/// Deletes a check with its index entry and its TTL, and ends the sessions that depend on it,
+/// without checking any rights.
 pub(super) fn erase_check(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
     let path = check.path();
     txn.delete(&Kind::Check.entry(&check.node, &check.id));

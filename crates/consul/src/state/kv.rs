@@ -132,6 +132,7 @@ impl Operation {
         let Operation { verb, key, .. } = self;
         let path = format!("{KV}{key}");
         match verb {
+            // A list leaves out the keys that the user may not read.
             Verb::GetTree => return Ok(Ok(list(txn, key)?)),
             Verb::DeleteTree => {
                 txn.require_all(Right::Write, &path)?;
@@ -144,10 +145,12 @@ impl Operation {
             | Verb::CheckNotExists => txn.require(Right::Read, &path)?,
             _ => txn.require(Right::Write, &path)?,
         }
+
         if matches!(verb, Verb::Lock(_)) && key.len() > LOCKED_KEY_BYTES_MAX {
             let text = format!("A key that is locked has at most {LOCKED_KEY_BYTES_MAX} bytes");
             return Err(Error::bad_request(text));
         }
+
         // A plain put does not depend on the old value, so concurrent puts need not conflict.
         let row = if *verb == Verb::Set { txn.peek(&path)? } else { txn.get(&path)? };
         let old = with_meta(txn, key, row)?;

@@ -59,9 +59,14 @@ pub(crate) enum Right {
 impl Transaction<'_> {
     /// Limits the transaction to the roles of `identity`, if authentication is enabled.
     pub(crate) fn identify(&mut self, identity: &Identity) -> Result<()> {
+        // A transaction without a user may do everything. The version is 0 while authentication is
+        // disabled.
         let revision = self.plan.auth_version;
+        if revision == 0 {
+            return Ok(());
+        }
+
         let user = match identity {
-            _ if revision == 0 => return Ok(()),
             Identity::Member | Identity::Agent => return Ok(()),
             Identity::Anonymous => ANONYMOUS_USER.to_owned(),
             Identity::Token(key) => {
@@ -92,18 +97,19 @@ impl Transaction<'_> {
 
     /// As [`Transaction::may`], but a refusal is an error.
     pub(crate) fn require(&self, right: Right, path: &str) -> Result<()> {
-        self.may(right, path)?.then_some(()).ok_or(Error::PermissionDenied)
+        if self.may(right, path)? { Ok(()) } else { Err(Error::PermissionDenied) }
     }
 
     /// As [`Transaction::may_all`], but a refusal is an error.
     pub(crate) fn require_all(&self, right: Right, prefix: &str) -> Result<()> {
-        self.may_all(right, prefix)?.then_some(()).ok_or(Error::PermissionDenied)
+        if self.may_all(right, prefix)? { Ok(()) } else { Err(Error::PermissionDenied) }
     }
 
     /// Asks the store whether the user's roles give `right` to a range of keys. `range` returns the
     /// key and the range end, and is called only if the transaction has a user.
     fn is_permitted(&self, right: Right, range: impl FnOnce() -> (Bytes, Bytes)) -> Result<bool> {
         let Some(user) = &self.plan.user else { return Ok(true) };
+
         let (key, range_end) = range();
         // A deletion stands for any write, because it can cover a whole range.
         let write = DeleteRangeRequest { key, range_end, prev_kv: false };
@@ -111,6 +117,7 @@ impl Transaction<'_> {
             Right::Read => Access::Read(&write.key, &write.range_end),
             Right::Write => Access::Delete(&write),
         };
+
         match self.store.read().permit(user, access) {
             Ok(()) => Ok(true),
             Err(KvError::PermissionDenied) => Ok(false),

@@ -70,22 +70,22 @@ pub(super) struct Surroundings {
     saved: Option<Vec<u8>>,
 }
 
-pub(super) struct Site {
+pub(super) struct FakeIo {
     pub(super) member: Arc<Member<Fake>>,
     limiter: Limiter,
     surroundings: Mutex<Surroundings>,
 }
 
-impl Site {
-    /// Returns a site whose member has the address 10.0.0.1.
-    pub(super) fn new() -> Arc<Site> {
+impl FakeIo {
+    /// Returns a network whose member has the address 10.0.0.1.
+    pub(super) fn new() -> Arc<FakeIo> {
         let fake = Fake::new();
         fake.script(|script| script.lease_id_draws = 1);
         let spawn = Box::new(|task| drop(tokio::spawn(task)));
         let member = Arc::new(Member::new(fake, Settings::default(), spawn, None, Arc::default()));
         let surroundings = Surroundings { peers: [(1, Peer::Member)].into(), ..Default::default() };
         let limiter = Limiter::new(&Limits::within(None));
-        Arc::new(Site { member, limiter, surroundings: Mutex::new(surroundings) })
+        Arc::new(FakeIo { member, limiter, surroundings: Mutex::new(surroundings) })
     }
 
     pub(super) fn surroundings(&self) -> MutexGuard<'_, Surroundings> {
@@ -111,7 +111,7 @@ impl Site {
     }
 }
 
-impl AgentIo for Site {
+impl AgentIo for FakeIo {
     fn resolve<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
         Box::pin(async { Ok(NAMED.map(|last| ([10, 0, 0, last], 8500).into()).into()) })
     }
@@ -156,7 +156,7 @@ impl AgentIo for Site {
 }
 
 /// No probe ever runs.
-impl Prober for Site {
+impl Prober for FakeIo {
     fn spawn(&self, _: BoxFuture<'static, ()>) {}
 
     fn probe<'a>(&'a self, _: &'a Probe) -> BoxFuture<'a, Option<Outcome>> {
