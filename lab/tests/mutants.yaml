@@ -585,13 +585,13 @@ mutants:
     before: "if path.starts_with(SESSIONS) {"
     after: "if path == SESSIONS {"
 
-- name: failure_needs_no_witness
+- name: repeated_probe_is_ignored
   bug: A leader without a route takes healthy instances out of DNS
   find: jangada sim --seed 0 --world health --members 3
   prints: DNS to name exactly the living instances
   edits:
-  - file: crates/consul/src/leader/witnesses.rs
-    before: "doubt.success.take().or(success)"
+  - file: crates/consul/src/leader/repeated_probes.rs
+    before: "failure.success.take().or(success)"
     after: "success.filter(|_| false)"
 
 - name: removed_instance_stays_away

@@ -152,18 +152,18 @@ impl Consul {
     }
 
     fn draw_txn(&self, draw: &mut Draw) -> Request {
-        let folder = draw.pick(&["many/", "large/", "new/"]);
+        let prefix = draw.pick(&["many/", "large/", "new/"]);
         let value = BASE64_STANDARD.encode(text(draw.size(2048)));
         let verbs = ["get-tree", "get-tree", "get", "set", "lock", "delete", "delete-tree"];
         let (verbs, count) = ([draw.pick(&verbs), draw.pick(&verbs)], draw.size(128));
         let keys = draw.size(128);
         txn(count, |at| match verbs[2 * at / count] {
-            verb @ ("get-tree" | "delete-tree") => json!({"Verb": verb, "Key": folder}),
+            verb @ ("get-tree" | "delete-tree") => json!({"Verb": verb, "Key": prefix}),
             verb @ ("get" | "delete") => {
-                json!({"Verb": verb, "Key": format!("{folder}{}", at % keys.min(4))})
+                json!({"Verb": verb, "Key": format!("{prefix}{}", at % keys.min(4))})
             }
             verb => {
-                let key = format!("{folder}{}", at % keys);
+                let key = format!("{prefix}{}", at % keys);
                 json!({"Verb": verb, "Key": key, "Value": value, "Session": self.session, "Flags": 1})
             }
         })
@@ -202,11 +202,11 @@ impl Consul {
     /// Writes the records that other requests rely on, in case one has deleted them.
     fn fill(&mut self) {
         let missing = |consul: &mut Consul, path: &str| !consul.answer(get(path));
-        for (folder, count, length) in [("many/", 512, 20), ("large/", 4, 64 << 10)] {
+        for (prefix, count, length) in [("many/", 512, 20), ("large/", 4, 64 << 10)] {
             let value = BASE64_STANDARD.encode(text(length));
-            if missing(self, &format!("kv/{folder}{}", count - 1)) {
+            if missing(self, &format!("kv/{prefix}{}", count - 1)) {
                 for first in (0..count).step_by(4) {
-                    let key = |at| format!("{folder}{}", first + at);
+                    let key = |at| format!("{prefix}{}", first + at);
                     self.answer(txn(
                         4,
                         |at| json!({"Verb": "set", "Key": key(at), "Value": value, "Flags": 1}),

@@ -3,9 +3,9 @@
 //!
 //! The front's state is ordinary keys of the store, which lie below `/consul/`. So backups,
 //! the web page and etcd's clients see it like any other. `docs/internals/consul.md` explains the
-//! design. The folders are layers, the highest first:
+//! design. The modules are layers, the highest first:
 //!
-//! | folder | what it holds |
+//! | module | what it holds |
 //! |---|---|
 //! | [`agent`] | the process on each host, which keeps its services and runs their checks |
 //! | `http`, `dns` | the two protocols: parse requests, and build responses |
@@ -36,7 +36,7 @@ mod state;
 mod storage;
 
 pub use checks::{NetworkProber, Outcome, Prober};
-pub use leader::{CallLeader, WITNESS_TAG};
+pub use leader::{CallLeader, REPEATED_PROBES_TAG};
 pub use metrics::Metrics;
 pub use service::{Consul, Resources};
 pub use settings::Settings;

@@ -12,7 +12,7 @@ use jangada_store::MemberApi;
 use crate::checks::Prober;
 use crate::dns::{self, DnsFront};
 use crate::http::{self, HttpFront};
-use crate::leader::{self, CallLeader, Witnesses};
+use crate::leader::{self, CallLeader, RepeatedProbes};
 use crate::member::{Caller, Member};
 use crate::metrics::Metrics;
 use crate::settings::Settings;
@@ -38,7 +38,7 @@ impl std::fmt::Debug for Resources {
 #[derive(Clone, Debug)]
 pub struct Consul<B> {
     member: Arc<Member<B>>,
-    witnesses: Arc<Witnesses>,
+    repeated_probes: Arc<RepeatedProbes>,
 }
 
 impl<B: MemberApi> Consul<B> {
@@ -48,7 +48,7 @@ impl<B: MemberApi> Consul<B> {
     pub fn new(api: B, settings: Settings, resources: Resources) -> Consul<B> {
         let Resources { spawn, audit_log, metrics } = resources;
         let member = Arc::new(Member::new(api, settings, spawn, audit_log, metrics));
-        Consul { member, witnesses: Arc::default() }
+        Consul { member, repeated_probes: Arc::default() }
     }
 
     /// Returns the front that serves HTTP connections, within the limits of `limiter`.
@@ -101,13 +101,14 @@ impl<B: MemberApi> Consul<B> {
     /// exchanges the members' URLs with it. The future runs until it is dropped, and should have a
     /// runtime of its own.
     pub fn probe(self, prober: Arc<dyn Prober>, call_leader: CallLeader) -> BoxFuture<'static, ()> {
-        Box::pin(leader::probe(self.member, self.witnesses, prober, call_leader))
+        Box::pin(leader::probe(self.member, self.repeated_probes, prober, call_leader))
     }
 
-    /// Answers a leader call that begins with [`WITNESS_TAG`](crate::WITNESS_TAG). Returns `None`
-    /// if it is malformed.
+    /// Answers a leader call that begins with [`REPEATED_PROBES_TAG`](crate::REPEATED_PROBES_TAG):
+    /// takes the results of the probes that a follower has repeated, and gives it further ones that
+    /// have failed here. Returns `None` if the call is malformed.
     #[must_use]
-    pub fn hear_witness(&self, call: &[u8]) -> Option<Bytes> {
-        self.witnesses.hear(&self.member, call)
+    pub fn answer_leader_call(&self, call: &[u8]) -> Option<Bytes> {
+        self.repeated_probes.answer(&self.member, call)
     }
 }

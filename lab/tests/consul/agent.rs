@@ -25,7 +25,7 @@ fn spawn(cluster: &Cluster, members: &[Consul], flags: &str) -> (Process, Consul
     spawn_at(cluster, &endpoints, &format!("--node=n1 {flags}"))
 }
 
-/// Starts an agent in the cluster's folder.
+/// Starts an agent in the cluster's directory.
 pub(crate) fn spawn_at(cluster: &Cluster, endpoints: &str, flags: &str) -> (Process, Consul) {
     let (port, dns_port) = (free_port(), free_port());
     let line = format!(

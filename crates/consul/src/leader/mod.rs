@@ -7,15 +7,15 @@
 //! lead do no harm.
 
 mod expiry;
+mod repeated_probes;
 mod schedule;
-mod witnesses;
 
 use std::time::Duration;
 
 pub(crate) use expiry::expire;
+pub(crate) use repeated_probes::RepeatedProbes;
+pub use repeated_probes::{CallLeader, REPEATED_PROBES_TAG};
 pub(crate) use schedule::probe;
-pub(crate) use witnesses::Witnesses;
-pub use witnesses::{CallLeader, WITNESS_TAG};
 
 /// How often the leader looks for changes in the store. If there are none, a look costs about a
 /// microsecond.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use jangada_store::MemberApi;
 
-use super::witnesses::{self, CallLeader, Witnesses};
+use super::repeated_probes::{self, CallLeader, RepeatedProbes};
 use super::{INTERVAL, pause_after};
 use crate::checks::{FIRST_PROBE_WITHIN, Outcome, Pace, Prober, Runner, Streak, Task};
 use crate::error::Result;
@@ -43,20 +43,20 @@ struct TrackedCheck {
 /// What the probes of a member share.
 struct Probing<B> {
     runner: Arc<Runner<B>>,
-    witnesses: Arc<Witnesses>,
+    repeated_probes: Arc<RepeatedProbes>,
     overruled: Warnings,
 }
 
-/// Runs a new [`Schedule`] for each term in which this member leads, and serves as a witness in the
-/// others. Never returns.
+/// Runs a new [`Schedule`] for each term in which this member leads, and repeats the leader's
+/// failed probes in the others. Never returns.
 pub(crate) async fn probe<B: MemberApi>(
     member: Arc<Member<B>>,
-    witnesses: Arc<Witnesses>,
+    repeated_probes: Arc<RepeatedProbes>,
     prober: Arc<dyn Prober>,
     call_leader: CallLeader,
 ) {
     let runner = Arc::new(Runner::new(member.api.clone(), prober, Arc::clone(&member.metrics)));
-    let probing = Arc::new(Probing { runner, witnesses, overruled: Warnings::default() });
+    let probing = Arc::new(Probing { runner, repeated_probes, overruled: Warnings::default() });
     let lead = async {
         loop {
             if let Some(term) = member.leads_in() {
@@ -66,7 +66,7 @@ pub(crate) async fn probe<B: MemberApi>(
             member.api.pause(INTERVAL).await;
         }
     };
-    tokio::join!(lead, witnesses::testify(&member, &probing.runner, call_leader));
+    tokio::join!(lead, repeated_probes::repeat_for_leader(&member, &probing.runner, call_leader));
 }
 
 /// Tracks all checks during one term of leadership. Dropping it stops their probes.
@@ -236,14 +236,15 @@ impl<B: MemberApi> ProbeTask<B> {
         }
     }
 
-    /// Probes, and asks the witnesses if that fails. They are also asked halfway to the timeout, or
-    /// a dead host would take two timeouts to fail.
+    /// Probes, and asks the followers to repeat a probe that fails. They are also asked halfway to
+    /// the timeout, or a dead host would take two timeouts to fail.
     async fn confirmed_outcome(&self, pace: &mut Pace) -> Option<Outcome> {
-        let (api, timeout) = (&self.member.api, self.probe.timeout());
-        let succeeds =
-            |own: &Option<Outcome>| own.as_ref().is_some_and(|own| own.status != Status::Critical);
+        let api = &self.member.api;
+        let timeout = self.probe.timeout();
         let mut probing = pin!(self.probing.runner.run(&self.owner, &self.probe, pace));
-        let mut asking = pin!(self.probing.witnesses.ask(api, &self.path, timeout));
+        let mut asking = pin!(self.probing.repeated_probes.ask(api, &self.path, timeout));
+
+        // The followers hear of the probe only once `asking` is first polled.
         let own = match api.within(timeout / 2, &mut probing).await {
             Some(own) => own,
             None => tokio::select! {
@@ -255,10 +256,14 @@ impl<B: MemberApi> ProbeTask<B> {
                 },
             },
         };
-        if succeeds(&own) {
+        if own.as_ref().is_some_and(|own| own.status != Status::Critical) {
             return own;
         }
-        asking.await.map(|success| self.overruled_by(success)).or(own)
+
+        match asking.await {
+            Some(success) => Some(self.overruled_by(success)),
+            None => own,
+        }
     }
 
     fn overruled_by(&self, success: Outcome) -> Outcome {

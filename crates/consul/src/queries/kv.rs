@@ -21,7 +21,7 @@ pub(super) fn key(txn: &mut Transaction<'_>, key: &str, is_raw: bool) -> Result<
 
 pub(super) fn tree(txn: &mut Transaction<'_>, prefix: &str) -> Result<Page> {
     let entries = kv::list(txn, prefix)?;
-    Ok(if entries.is_empty() { empty_folder(txn, prefix) } else { Page::render(txn, &entries)? })
+    Ok(if entries.is_empty() { empty_prefix(txn, prefix) } else { Page::render(txn, &entries)? })
 }
 
 /// Lists the keys below `prefix`, each cut off after the first `separator` that follows the prefix.
@@ -36,15 +36,15 @@ pub(super) fn keys(txn: &mut Transaction<'_>, prefix: &str, separator: &str) -> 
     }
     keys.dedup();
     let is_missing = keys.is_empty() && !prefix.is_empty();
-    Ok(if is_missing { empty_folder(txn, prefix) } else { Page::render(txn, &keys)? })
+    Ok(if is_missing { empty_prefix(txn, prefix) } else { Page::render(txn, &keys)? })
 }
 
-/// Answers 404 for a prefix without keys, and makes the query depend on the parent folder too.
+/// Answers 404 for a prefix without keys, and makes the query depend on the parent prefix too.
 ///
-/// Spring Cloud waits for several folders in turn, of which most are empty. While it waits for the
+/// Spring Cloud waits for several prefixes in turn, of which most are empty. While it waits for the
 /// empty `config/web,dev/`, it would not notice a change in `config/web/`. In Consul, that change
 /// ends the wait. Watching all of `config/` has the same effect.
-fn empty_folder(txn: &mut Transaction<'_>, prefix: &str) -> Page {
+fn empty_prefix(txn: &mut Transaction<'_>, prefix: &str) -> Page {
     let name = prefix.strip_suffix('/').unwrap_or(prefix);
     let parent = name.rfind('/').map_or("", |at| &name[..=at]);
     txn.watch(&format!("{KV}{parent}"));

@@ -38,7 +38,7 @@ const VALUE_BYTES: usize = 64;
 
 /// How many bytes a request may take for each byte of the distinct keys that it reads, beyond the
 /// limiter's total for responses. That is enough to show each key once, so only a request that
-/// repeats keys can be too large: a transaction that lists one folder many times, or the health of
+/// repeats keys can be too large: a transaction that lists one prefix many times, or the health of
 /// many instances on a node with many checks.
 const PROPORTION_MAX: usize = 2 * MEMORY_FACTOR;
 
@@ -571,7 +571,7 @@ impl<'a> Transaction<'a> {
         };
         let text = format!(
             "The request {problem} for more than {} MiB of the server's memory. Ask for less at \
-             once, such as one folder or one service, or raise --client-memory.",
+             once, such as one prefix or one service, or raise --client-memory.",
             bytes_max >> 20
         );
         Err(Error::Refused(StatusCode::PAYLOAD_TOO_LARGE, text))

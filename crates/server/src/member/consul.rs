@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada_consul::{CallLeader, Consul, NetworkProber, Resources, Settings, WITNESS_TAG};
+use jangada_consul::{CallLeader, Consul, NetworkProber, REPEATED_PROBES_TAG, Resources, Settings};
 use jangada_listen::{Limiter, Limits, Security, Server};
 use jangada_ops::audit::AuditLog;
 use jangada_ops::{Cluster, LeaderCallRouter, Metrics};
@@ -78,7 +78,9 @@ impl ConsulFront {
     /// Answers the members that repeat this one's failed probes while it leads.
     pub(super) fn route(&self, router: &mut LeaderCallRouter) {
         let consul = self.consul.clone();
-        router.route(WITNESS_TAG, move |_, call| std::future::ready(consul.hear_witness(&call)));
+        router.route(REPEATED_PROBES_TAG, move |_, call| {
+            std::future::ready(consul.answer_leader_call(&call))
+        });
     }
 
     /// Starts what the member does while it leads. The probes get a thread of their own, so that a

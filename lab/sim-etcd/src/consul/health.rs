@@ -111,7 +111,7 @@ impl HealthClients {
         let prober =
             MemberProber { hosts: Arc::clone(&self.hosts), member, spawned: Arc::clone(spawned) };
         lock(spawned).push(consul.clone().probe(Arc::new(prober), call_leader));
-        self.fronts.service.hear_witnesses(member, consul.clone());
+        self.fronts.service.route_repeated_probes(member, consul.clone());
     }
 
     fn deliver(

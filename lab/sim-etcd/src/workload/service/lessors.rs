@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use jangada_consul::{Consul, WITNESS_TAG};
+use jangada_consul::{Consul, REPEATED_PROBES_TAG};
 use jangada_entry::{EntryBuilder, ProposalId};
 use jangada_kv::{COMMAND_VERSION, Command, LeaseCommand};
 use jangada_ops::{BackgroundTask, LeaderCallRouter, Spawn, cluster_tasks};
@@ -60,7 +60,7 @@ pub(super) struct ProcessLessor {
     waker: Waker,
     /// When its next timer expires, in simulated time.
     due_us: u64,
-    /// The front that answers the leader calls of witnesses, in a world with probes.
+    /// The front that answers the leader calls about repeated probes, in a world with probes.
     consul: Rc<RefCell<Option<Consul<KvMember<SimTimer>>>>>,
 }
 
@@ -92,9 +92,9 @@ impl ProcessLessor {
         tasks.push(lessor.start(&mut router));
         let consul = Rc::new(RefCell::new(None::<Consul<_>>));
         let front = Rc::clone(&consul);
-        router.route(WITNESS_TAG, move |_, call| {
+        router.route(REPEATED_PROBES_TAG, move |_, call| {
             std::future::ready(
-                front.borrow().as_ref().and_then(|consul| consul.hear_witness(&call)),
+                front.borrow().as_ref().and_then(|consul| consul.answer_leader_call(&call)),
             )
         });
         tasks.push(router.into_task(api.handle().clone(), spawn));
@@ -133,8 +133,8 @@ impl Service {
         self.process(world, member);
     }
 
-    /// Passes the leader calls of witnesses to the front of a member's process.
-    pub(crate) fn hear_witnesses(&self, member: NodeId, consul: Consul<KvMember<SimTimer>>) {
+    /// Passes the leader calls about repeated probes to the front of a member's process.
+    pub(crate) fn route_repeated_probes(&self, member: NodeId, consul: Consul<KvMember<SimTimer>>) {
         drop(self.processes[&member].lessor.consul.replace(Some(consul)));
     }
 
