@@ -585,13 +585,13 @@ mutants:
     before: "if path.starts_with(SESSIONS) {"
     after: "if path == SESSIONS {"
 
-- name: failure_needs_no_witness
+- name: repeated_probe_is_ignored
   bug: A leader without a route takes healthy instances out of DNS
   find: jangada sim --seed 0 --world health --members 3
   prints: DNS to name exactly the living instances
   edits:
-  - file: crates/consul/src/leader/witnesses.rs
-    before: "doubt.success.take().or(success)"
+  - file: crates/consul/src/leader/repeated_probes.rs
+    before: "failure.success.take().or(success)"
     after: "success.filter(|_| false)"
 
 - name: removed_instance_stays_away
@@ -636,8 +636,8 @@ mutants:
   prints: a node's lease never ends early
   edits:
   - file: crates/consul/src/http/agents.rs
-    before: "if !renew(member, lease).await? =>"
-    after: "if lease == 0 =>"
+    before: "let is_renewed = renew(member, lease).await?;"
+    after: "let is_renewed = lease != 0;"
 
 - name: agent_learns_no_members
   bug: All hosts fail once the members that their agents were given are gone
