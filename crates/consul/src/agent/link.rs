@@ -417,9 +417,11 @@ pub(super) fn request(endpoint: &str, body: Vec<u8>, token: Option<&str>) -> Req
 }
 
 pub(super) fn set_token(request: &mut Request<Bytes>, token: Option<&str>) {
-    if let Some(token) = token.and_then(|token| token.parse().ok()) {
-        request.headers_mut().insert("x-consul-token", token);
-    }
+    let Some(token) = token else { return };
+    // A token that no header can hold must count as unknown. Without a header, it would get the
+    // rights of the anonymous user, and the agent would remember those for each such token.
+    let value = token.parse().unwrap_or(http::HeaderValue::from_static("malformed"));
+    request.headers_mut().insert("x-consul-token", value);
 }
 
 /// Returns the body of a response with the status 200. Any other status becomes an error.

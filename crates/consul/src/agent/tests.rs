@@ -288,6 +288,14 @@ async fn without_a_quorum_remembered_rights_serve_only_reads_and_heartbeats() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_token_that_no_header_can_hold_is_unknown() {
+    let host = TestAgent::with_users().await;
+    let unknown = host.ask("", "GET agent/services?token=nobody", "").await;
+    assert_eq!(unknown.0, 403);
+    assert_eq!(host.ask("", "GET agent/services?token=web%0A", "").await, unknown);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_revoked_token_changes_nothing_at_once_and_loses_all_rights_within_a_minute() {
     let host = TestAgent::with_users().await;
     assert_eq!(host.status("web", "GET agent/services").await, 200);
