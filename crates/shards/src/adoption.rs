@@ -1,5 +1,5 @@
-//! Makes a new directory after the root group was forced. It is a pure function of what the
-//! remaining hosts know.
+//! Makes a new shard directory after a forced recovery of the root group, which holds that
+//! directory. The result is a pure function of what the remaining hosts know.
 //!
 //! Hosts delete the groups that the directory does not list. But a forced root group may lack the
 //! last creations, and it applies entries that the lost hosts had overwritten, such as a deletion
@@ -37,57 +37,98 @@ pub(crate) fn adopt(
     ranges: Vec<Descriptor>,
 ) -> Directory {
     let mut missed: BTreeMap<ShardId, Vec<Descriptor>> = BTreeMap::new();
-    for range in ranges.into_iter().filter(|range| is_missed(&copy, range)) {
-        missed.entry(range.header.shard).or_default().push(range);
+    for range in ranges {
+        if is_missed(&copy, &range) {
+            missed.entry(range.header.shard).or_default().push(range);
+        }
     }
+
     // IDs rise, so of two shards with one name, the later one replaces the one that was deleted.
     for ranges in missed.into_values() {
         adopt_shard(&mut copy, ranges);
     }
 
-    let entry = |(id, report)| {
+    // Only the remaining hosts are listed, each as if it had just reported.
+    let mut remaining = BTreeMap::new();
+    for (id, report) in hosts {
         let is_draining = copy.is_draining(id);
-        (id, HostEntry { report, reported_in: copy.round, is_draining })
-    };
-    copy.hosts = hosts.into_iter().map(entry).collect();
-    copy.ranges.values_mut().for_each(|entry| entry.action = None);
+        remaining.insert(id, HostEntry { report, reported_in: copy.round, is_draining });
+    }
+    copy.hosts = remaining;
+
+    // A planned split or move may involve a lost host, so the balancer plans anew.
+    for entry in copy.ranges.values_mut() {
+        entry.action = None;
+    }
+
     copy.begin_history(history);
     copy
 }
 
 /// Whether a range belongs to a shard of which `copy` knows neither the creation nor the end.
 fn is_missed(copy: &Directory, Descriptor { group, header, .. }: &Descriptor) -> bool {
-    header.belongs_to(*group)
-        && copy.shard_of(header).is_none()
-        && !copy.is_garbage(*group, Some(header))
+    // The group is being restored, and still has the header of the group that was backed up.
+    if !header.belongs_to(*group) {
+        return false;
+    }
+
+    // The copy lists the shard already.
+    if copy.shard_of(header).is_some() {
+        return false;
+    }
+
+    // The copy may know that the group is left over, such as from a deleted shard.
+    !copy.is_garbage(*group, Some(header))
 }
 
-/// Lists a shard with the best of these ranges, if it has ever existed.
+/// Lists the shard to which `ranges` belong, unless its creation was never finished. There is at
+/// least one range, and several may claim the same keys.
 fn adopt_shard(directory: &mut Directory, mut ranges: Vec<Descriptor>) {
-    // Of several ranges with the same first key, the first in this order is listed.
+    // Of several ranges with the same first key, the directory keeps the one that is inserted
+    // first. So published ranges come first, then those that are not suspended, and then those with
+    // more replicas.
     ranges.sort_by_key(|Descriptor { header, hosts, group, .. }| {
         (!header.is_published, header.is_suspended, Reverse(hosts.len()), *group)
     });
+
+    // If not even the first range is published, the shard has never served anybody.
     let Header { name, shard: id, is_published, .. } = ranges[0].header.clone();
     if !is_published {
         return;
     }
 
+    // Only a deletion seals a range, so a deletion that has begun goes on.
     let is_deleting = ranges.iter().any(|range| range.header.is_sealed);
     let shard = ShardEntry { id, is_deleting, ranges: BTreeMap::new() };
-    if let Some(deleted) = directory.shards.insert(name.clone(), shard) {
+
+    // An earlier shard with this name must have been deleted, or the name would not have been free.
+    let earlier = directory.shards.insert(name.clone(), shard);
+    if let Some(deleted) = earlier {
         directory.ranges.retain(|_, entry| entry.range.header.shard != deleted.id);
     }
 
     for range in ranges {
-        // A restore may have made several groups for the same keys, and published one of them. If
-        // that one has split since, the others would serve the keys of its halves.
-        let Header { span, is_published, is_suspended, .. } = &range.header;
-        let overlaps = directory.shards[&name].ranges.keys().any(|start| span.has(start));
-        if *is_published || *is_suspended || !overlaps {
+        if !is_spare(&range.header, &directory.shards[&name]) {
             directory.insert(range);
         }
     }
+}
+
+/// Whether a range is a spare one from a restore, given the ranges that `shard` lists so far.
+///
+/// A restore may have made several groups for the same keys, and published one of them. If that one
+/// has split since, the others would serve the keys of its halves.
+fn is_spare(header: &Header, shard: &ShardEntry) -> bool {
+    if header.is_published {
+        return false;
+    }
+
+    // A suspended range gives up the keys of other ranges when it resumes.
+    if header.is_suspended {
+        return false;
+    }
+
+    shard.ranges.keys().any(|first_key| header.span.has(first_key))
 }
 
 #[cfg(test)]

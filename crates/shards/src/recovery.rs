@@ -1,5 +1,5 @@
-//! Plans how the directory and the ranges continue once some hosts are lost for good. It is a pure
-//! function of what the remaining hosts show.
+//! Plans a forced recovery: how the shard directory and the ranges continue once some hosts are
+//! lost for good. The plan is a pure function of what the remaining hosts show.
 //!
 //! A range without a majority is *forced*: its most complete replica becomes its only voter. That
 //! replica may have missed a split, and so may claim keys that another range serves. Which keys it
@@ -19,8 +19,9 @@
 //! forget Q. Each plan is made anew from what the hosts show, so a recovery that was interrupted
 //! continues with the next one.
 //!
-//! A range resumes in a new epoch, which the directory gives out. If the directory has lost its
-//! majority too, the order is:
+//! A range resumes in a new epoch, which the directory gives out. The directory is the state of the
+//! *root group*, which has a member on every host, and each forced recovery of that group begins a
+//! new *history* with a higher number. If the directory has lost its majority too, the order is:
 //!
 //! 1. Force the directory and the ranges. The newest valid copy of the directory says which groups
 //!    need no recovery.
@@ -97,9 +98,11 @@ pub(crate) struct Replica {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Log {
     pub(crate) member: NodeId,
+    /// The term and the index of its last entry.
     pub(crate) last: (Term, Index),
     /// The voters of its newest configuration. Empty if it has received nothing of its group.
     pub(crate) voters: Vec<NodeId>,
+    /// The former voters, while that configuration is a joint one.
     pub(crate) outgoing: Vec<NodeId>,
     /// Whether its disk has lost data, so that it votes only after a leader has caught it up.
     pub(crate) is_recovering: bool,
@@ -167,8 +170,9 @@ pub(crate) struct Plan {
 
 /// A range with a leader.
 #[derive(Clone, Copy)]
-struct Led<'a> {
+struct LedRange<'a> {
     group: GroupId,
+    /// The host of the leader.
     host: NodeId,
     header: &'a Header,
 }
@@ -182,22 +186,33 @@ pub(crate) struct Survey {
     pub(crate) hosts: BTreeMap<NodeId, Inventory>,
 }
 
-/// The groups of a [`Survey`] that matter to a recovery.
+/// The groups of a [`Survey`] that matter to a recovery, sorted by their condition.
 #[derive(Default)]
 struct Groups<'a> {
     /// The ranges with a leader, by their shards.
-    led: BTreeMap<ShardId, Vec<Led<'a>>>,
-    /// The shards that have a range without a leader. `None` may be any shard.
+    led: BTreeMap<ShardId, Vec<LedRange<'a>>>,
+    /// The suspended ranges of shards that are still being created.
+    suspended_in_creation: Vec<LedRange<'a>>,
+    /// The groups without a leader, each with its replicas, except for those in `empty`.
+    leaderless: Vec<(GroupId, Vec<&'a Replica>)>,
+    /// The shards of the groups in `leaderless`. `None` stands for a group of an unknown shard.
     unsettled: BTreeSet<Option<ShardId>>,
-    /// Whether a group that the directory does not list has no leader.
-    is_any_unreadable: bool,
-    /// The suspended groups of creations in progress.
-    unlisted: Vec<Led<'a>>,
+    /// The groups whose replicas have all received nothing, each with the host of one replica.
+    empty: Vec<(GroupId, NodeId)>,
 }
 
 impl Groups<'_> {
+    /// Whether all ranges of the shard have a leader, so that their keys are known. A leaderless
+    /// group of an unknown shard may belong to any shard.
     fn is_settled(&self, shard: ShardId) -> bool {
         !self.unsettled.contains(&None) && !self.unsettled.contains(&Some(shard))
+    }
+}
+
+impl Replica {
+    /// Whether the replica runs, but has received nothing of its group.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.log.as_ref().is_some_and(Log::is_empty)
     }
 }
 
@@ -224,20 +239,26 @@ impl Log {
 impl Survey {
     /// Plans the next steps.
     pub(crate) fn plan(&self) -> Plan {
-        let (groups, steps) = self.plan_forces();
-        let directory = self.plan_directory(groups.is_any_unreadable);
-        let mut plan = Plan { directory, steps, lost: Vec::new() };
+        let groups = self.sort_groups();
+        let mut plan = Plan {
+            directory: self.plan_directory(&groups),
+            steps: plan_leaderless(&groups),
+            lost: Vec::new(),
+        };
+
+        // A range resumes in an epoch that only a serving directory can give out.
         if self.is_current {
-            self.plan_resumptions(groups, &mut plan);
+            self.plan_resumptions(&groups, &mut plan);
+            self.compare_with_directory(&groups, &mut plan);
         }
         plan
     }
 
-    /// The groups that have a leader, as those have shown them.
+    /// The groups that have a leader, as their leaders have described them.
     pub(crate) fn led_ranges(&self) -> impl Iterator<Item = Descriptor> {
-        self.replicas().filter(|replica| replica.is_current).filter_map(|replica| {
-            let hosts = replica.log.as_ref()?.voters.iter().copied().map(host_of).collect();
-            Some(Descriptor::new(replica.group, replica.header.clone()?, hosts, replica.host))
+        self.replicas().filter(|replica| replica.is_current).filter_map(|leader| {
+            let hosts = leader.log.as_ref()?.voters.iter().copied().map(host_of).collect();
+            Some(Descriptor::new(leader.group, leader.header.clone()?, hosts, leader.host))
         })
     }
 
@@ -245,170 +266,279 @@ impl Survey {
         self.hosts.values().flat_map(|inventory| &inventory.replicas)
     }
 
-    fn plan_directory(&self, is_any_unreadable: bool) -> DirectoryStep {
+    fn root_members(&self) -> impl Iterator<Item = &RootMember> {
+        self.hosts.values().map(|inventory| &inventory.root)
+    }
+
+    /// Sorts the groups by their condition, and leaves out those that need no recovery.
+    fn sort_groups(&self) -> Groups<'_> {
+        let mut by_group: BTreeMap<GroupId, Vec<&Replica>> = BTreeMap::new();
+        for replica in self.replicas() {
+            by_group.entry(replica.group).or_default().push(replica);
+        }
+
+        let mut groups = Groups::default();
+        for (group, replicas) in by_group {
+            let known_header = self.header_of(group, &replicas);
+            if self.is_to_be_removed(group, known_header) {
+                continue;
+            }
+
+            let Some(leader) = replicas.iter().find(|replica| replica.is_current) else {
+                if replicas.iter().all(|replica| replica.is_empty()) {
+                    groups.empty.push((group, replicas[0].host));
+                } else {
+                    groups.unsettled.insert(known_header.map(|header| header.shard));
+                    groups.leaderless.push((group, replicas));
+                }
+                continue;
+            };
+
+            // A leader without a header has claimed no keys yet.
+            let Some(header) = &leader.header else { continue };
+            let range = LedRange { group, host: leader.host, header };
+            if !self.is_in_creation(group) {
+                groups.led.entry(header.shard).or_default().push(range);
+            } else if header.is_suspended {
+                groups.suspended_in_creation.push(range);
+            }
+        }
+
+        // Of two ranges with the same first key, one that serves has the better claim, and then one
+        // that the directory lists.
+        for ranges in groups.led.values_mut() {
+            ranges.sort_by_key(|&LedRange { group, header, .. }| {
+                (&header.span.start, header.is_suspended, !self.is_listed(group))
+            });
+        }
+        groups
+    }
+
+    /// The header of a group as the directory lists it, or else as one of its replicas has it.
+    fn header_of<'a>(&'a self, group: GroupId, replicas: &[&'a Replica]) -> Option<&'a Header> {
+        if let Some(entry) = self.directory.ranges.get(&group) {
+            return Some(&entry.range.header);
+        }
+
+        // During a restore, a replica may still have the header of the group that was backed up.
+        let mut headers = replicas.iter().filter_map(|replica| replica.header.as_ref());
+        headers.find(|header| header.belongs_to(group))
+    }
+
+    /// Whether the hosts remove this group anyway, which they do with or without its majority.
+    fn is_to_be_removed(&self, group: GroupId, header: Option<&Header>) -> bool {
+        self.directory.is_garbage(group, header)
+            || header.is_some_and(|header| self.directory.is_deleting(header))
+    }
+
+    fn is_listed(&self, group: GroupId) -> bool {
+        self.directory.ranges.contains_key(&group)
+    }
+
+    /// Whether the group belongs to a shard that is still being created. The directory gives such
+    /// groups IDs below [`GroupId::DRAWN_MIN`], whereas a split draws a higher one.
+    fn is_in_creation(&self, group: GroupId) -> bool {
+        !self.is_listed(group) && group < GroupId::DRAWN_MIN
+    }
+
+    /// Decides what the directory needs: steps 1 to 3 in the description of this module.
+    fn plan_directory(&self, groups: &Groups<'_>) -> DirectoryStep {
         if self.is_current {
             return DirectoryStep::Serve;
         }
-        let members = || self.hosts.values().map(|inventory| &inventory.root);
-        let term = members().map(|member| member.term).max().unwrap_or_default();
 
-        if members().any(|member| member.leads) {
-            let history = term.history();
-            let is_durable = members().all(|member| member.durable_term.history() == history);
-            let is_due = self.directory.history < history && is_durable && !is_any_unreadable;
-            return if is_due { DirectoryStep::Adopt(history) } else { DirectoryStep::Wait };
+        // With a leader, the root group needs no forced recovery, but may just have had one.
+        let highest_term = self.root_members().map(|member| member.term).max().unwrap_or_default();
+        if self.root_members().any(|member| member.leads) {
+            let history = highest_term.history();
+            if self.is_adoption_due(history, groups) {
+                return DirectoryStep::Adopt(history);
+            }
+            return DirectoryStep::Wait;
         }
-        if can_elect(&Vec::from_iter(members().map(|member| &member.log))) {
+
+        let logs: Vec<&Log> = self.root_members().map(|member| &member.log).collect();
+        if can_elect(&logs) {
             return DirectoryStep::Wait;
         }
 
         // The others go on as learners, so the voter must have every entry that they have applied.
         // The most complete log may lack one (figure 8), but that with the highest commit cannot.
-        let candidates = members().filter(|member| !member.log.is_empty());
-        let best = candidates.max_by_key(|own| (own.commit, own.log.last, own.log.member));
-        let Some(best) = best else { return DirectoryStep::Wait };
-        let addresses = |host: &NodeId| {
-            let known = std::iter::once(best).chain(members()).find_map(|own| own.hosts.get(host));
-            (*host, known.cloned().unwrap_or_default())
-        };
-        let force = DirectoryForce {
-            after: term,
-            commit: best.commit,
-            hosts: self.hosts.keys().map(addresses).collect(),
-        };
-        DirectoryStep::Force(best.log.member, force)
+        let voter = self
+            .root_members()
+            .filter(|member| !member.log.is_empty())
+            .max_by_key(|member| (member.commit, member.log.last, member.log.member));
+        let Some(voter) = voter else { return DirectoryStep::Wait };
+
+        let hosts = self.hosts.keys().map(|&host| (host, self.peer_addresses(host, voter)));
+        let force =
+            DirectoryForce { after: highest_term, commit: voter.commit, hosts: hosts.collect() };
+        DirectoryStep::Force(voter.log.member, force)
     }
 
-    /// Sorts the groups, and returns the steps for those without a leader.
-    fn plan_forces(&self) -> (Groups<'_>, BTreeMap<GroupId, Step>) {
-        let directory = &*self.directory;
-        let mut by_group: BTreeMap<GroupId, Vec<&Replica>> = BTreeMap::new();
-        self.replicas()
-            .for_each(|replica| by_group.entry(replica.group).or_default().push(replica));
-
-        let (mut groups, mut steps, mut discards) =
-            (Groups::default(), BTreeMap::new(), Vec::new());
-        for (group, replicas) in by_group {
-            let listed = directory.ranges.get(&group).map(|entry| &entry.range.header);
-            let mut headers = replicas.iter().filter_map(|replica| replica.header.as_ref());
-            let known = listed.or_else(|| headers.find(|header| header.belongs_to(group)));
-            // The agents remove such a group, with or without a majority.
-            let is_deleting = known.is_some_and(|own| directory.is_deleting(own));
-            if directory.is_garbage(group, known) || is_deleting {
-                continue;
-            }
-
-            let is_empty = |replica: &&Replica| replica.log.as_ref().is_some_and(Log::is_empty);
-            let is_in_creation = listed.is_none() && group < GroupId::DRAWN_MIN;
-            match replicas.iter().find(|replica| replica.is_current) {
-                Some(Replica { header: None, .. }) => {}
-                Some(&&Replica { host, header: Some(ref header), .. }) => {
-                    let range = Led { group, host, header };
-                    if !is_in_creation {
-                        groups.led.entry(header.shard).or_default().push(range);
-                    } else if header.is_suspended {
-                        groups.unlisted.push(range);
-                    }
-                }
-                None if replicas.iter().all(is_empty) => {
-                    discards.push((group, Step::Discard(replicas[0].host)));
-                }
-                None => {
-                    steps.insert(group, host_to_force(&replicas).map_or(Step::Wait, Step::Force));
-                    groups.unsettled.insert(known.map(|header| header.shard));
-                    groups.is_any_unreadable |= listed.is_none();
-                }
-            }
+    /// Whether to replace the directory by an adoption now that the root group is in `history`.
+    fn is_adoption_due(&self, history: u64, groups: &Groups<'_>) -> bool {
+        // The root group was not forced, or the adoption has taken place already.
+        if self.directory.history >= history {
+            return false;
         }
 
-        // An empty replica may yet be filled by a range that is within its split.
-        if groups.unsettled.is_empty() {
-            steps.extend(discards);
+        // A host that has not stored the new history could begin the same one after another loss,
+        // and would then give out the same IDs and epochs again.
+        if self.root_members().any(|member| member.durable_term.history() != history) {
+            return false;
         }
-        (groups, steps)
+
+        // An unlisted group may belong to a shard that must be adopted, but it can be read only
+        // once it has a leader.
+        groups.leaderless.iter().all(|(group, _)| self.is_listed(*group))
     }
 
-    /// Divides the keys of each shard among its ranges, and finds those that no range has.
-    fn plan_resumptions(&self, mut groups: Groups<'_>, plan: &mut Plan) {
-        let directory = &*self.directory;
-        // Such a range has never been split.
-        for Led { group, host, header } in &groups.unlisted {
-            plan.steps.insert(*group, Step::Resume(*host, header.span.clone()));
+    /// The addresses of `host` for peers, as `voter` knows them, or else as any other member does.
+    fn peer_addresses(&self, host: NodeId, voter: &RootMember) -> Vec<String> {
+        let mut members = std::iter::once(voter).chain(self.root_members());
+        members.find_map(|member| member.hosts.get(&host)).cloned().unwrap_or_default()
+    }
+
+    /// Decides with which keys each suspended range resumes, or that it must wait.
+    fn plan_resumptions(&self, groups: &Groups<'_>, plan: &mut Plan) {
+        // Such a range has never been split, so it keeps all its keys.
+        for range in &groups.suspended_in_creation {
+            plan.steps.insert(range.group, Step::Resume(range.host, range.header.span.clone()));
         }
 
-        let mut shards = std::mem::take(&mut groups.led);
-        for (shard, ranges) in &mut shards {
-            ranges.sort_by_key(|Led { group, header, .. }| {
-                (&header.span.start, header.is_suspended, !directory.ranges.contains_key(group))
-            });
-            let divided = ranges.iter().zip(divide(ranges));
-            for (range, span) in divided.filter(|(range, _)| range.header.is_suspended) {
-                let is_due = groups.is_settled(*shard);
-                let step = if is_due { Step::Resume(range.host, span) } else { Step::Wait };
-                plan.steps.insert(range.group, step);
+        for (&shard, ranges) in &groups.led {
+            for (range, span) in ranges.iter().zip(divide(ranges)) {
+                if !range.header.is_suspended {
+                    continue;
+                }
+
+                // A range without a leader may turn out to have some of these keys.
+                if groups.is_settled(shard) {
+                    plan.steps.insert(range.group, Step::Resume(range.host, span));
+                } else {
+                    plan.steps.insert(range.group, Step::Wait);
+                }
             }
         }
+    }
 
-        for (name, shard) in &directory.shards {
-            let ranges = shards.remove(&shard.id).unwrap_or_default();
+    /// For each shard whose ranges all serve, finds the listed ranges that others have replaced,
+    /// and the keys that no range has.
+    fn compare_with_directory(&self, groups: &Groups<'_>, plan: &mut Plan) {
+        for (name, shard) in &self.directory.shards {
+            let ranges = groups.led.get(&shard.id).map(Vec::as_slice).unwrap_or_default();
             let is_any_suspended = ranges.iter().any(|range| range.header.is_suspended);
             if shard.is_deleting || !groups.is_settled(shard.id) || is_any_suspended {
                 continue;
             }
-            for Led { group, header: Header { span, .. }, .. } in &ranges {
-                let within = shard.ranges.range(&span.start..).take_while(|(key, _)| span.has(key));
-                let replaced = within.map(|(_, listed)| *listed).filter(|listed| listed != group);
-                plan.steps.extend(replaced.map(|listed| (listed, Step::Forget)));
+
+            // If the directory lists another range within the keys of one that serves, that other
+            // range is lost, and its keys have gone back to the range from which it was split.
+            for range in ranges {
+                let span = &range.header.span;
+                let from_start = shard.ranges.range(&span.start..);
+                for (_, &listed) in from_start.take_while(|(first_key, _)| span.has(first_key)) {
+                    if listed != range.group {
+                        plan.steps.insert(listed, Step::Forget);
+                    }
+                }
             }
-            let lost = gaps(ranges.iter().map(|range| &range.header.span));
-            plan.lost.extend(lost.into_iter().map(|span| LostKeys { shard: name.clone(), span }));
+
+            for span in gaps(ranges.iter().map(|range| &range.header.span)) {
+                plan.lost.push(LostKeys { shard: name.clone(), span });
+            }
         }
     }
 }
 
-/// The host of the most complete replica, if no replica can win an election (§5.4.1). A replica
-/// that does not run may be the most complete one, so the choice waits for it.
+/// Returns the steps for the groups without a leader.
+fn plan_leaderless(groups: &Groups<'_>) -> BTreeMap<GroupId, Step> {
+    let mut steps = BTreeMap::new();
+    for (group, replicas) in &groups.leaderless {
+        let step = match host_to_force(replicas) {
+            Some(host) => Step::Force(host),
+            None => Step::Wait,
+        };
+        steps.insert(*group, step);
+    }
+
+    // A range without a leader may be within a split, and so may yet fill an empty replica.
+    if groups.leaderless.is_empty() {
+        for &(group, host) in &groups.empty {
+            steps.insert(group, Step::Discard(host));
+        }
+    }
+    steps
+}
+
+/// The host from whose replica a group without a leader is to continue, or `None` to wait.
 fn host_to_force(replicas: &[&Replica]) -> Option<NodeId> {
-    let logs: Vec<&Log> = replicas.iter().map(|own| own.log.as_ref()).collect::<Option<_>>()?;
+    // A replica that does not run may be the most complete one, so the choice waits for it.
+    let mut logs = Vec::new();
+    for replica in replicas {
+        let Some(log) = &replica.log else { return None };
+        logs.push(log);
+    }
+
+    // An election loses nothing, but a forced recovery may.
     if can_elect(&logs) {
         return None;
     }
+
     let candidates = logs.into_iter().filter(|log| !log.is_empty());
-    let candidates = candidates.map(|log| (log, host_of(log.member)));
-    candidates.max_by_key(|(log, host)| (log.last, *host)).map(|(_, host)| host)
+    let most_complete = candidates.max_by_key(|log| (log.last, host_of(log.member)))?;
+    Some(host_of(most_complete.member))
 }
 
-/// Whether one of these members can win an election with the votes of the others (§5.4.1).
+/// Whether one of these members can win an election with the votes of the others.
 fn can_elect(logs: &[&Log]) -> bool {
-    let can_win = |candidate: &Log| {
-        let Log { voters, outgoing, .. } = candidate.clone();
-        Configuration { voters, outgoing, ..Configuration::default() }.is_quorum(|voter| {
-            let own = logs.iter().find(|log| log.member == voter);
-            own.is_some_and(|log| !log.is_recovering && log.last <= candidate.last)
-        })
-    };
-    logs.iter().any(|log| log.is_voter && !log.is_recovering && can_win(log))
+    logs.iter().any(|candidate| can_win(candidate, logs))
 }
 
-/// The keys that each range of a shard is to serve. The ranges are ordered by their first keys, and
-/// of two with the same first key, the one with the better claim comes first.
-///
-/// A range that serves keeps its keys. A suspended one ends where the next range begins, because a
-/// later range was split from it and so has the newer state.
-fn divide(ranges: &[Led<'_>]) -> Vec<Span> {
-    let mut spans: Vec<Span> = Vec::new();
-    let mut last = None::<Span>;
-    for (place, Led { header: Header { span, is_suspended, .. }, .. }) in ranges.iter().enumerate()
-    {
-        let mut later = ranges[place..].iter().map(|range| &range.header.span.start);
-        let end = match &last {
-            _ if !is_suspended => None,
-            Some(last) if last.has(&span.start) => Some(span.start.clone()),
-            _ => later.find(|start| **start > span.start).cloned(),
+/// Whether `candidate` campaigns, and would get a quorum of votes from the members in `logs`.
+fn can_win(candidate: &Log, logs: &[&Log]) -> bool {
+    if !candidate.is_voter || candidate.is_recovering {
+        return false;
+    }
+
+    // A member votes only for a candidate whose log is at least as complete as its own (§5.4.1).
+    let grants_vote = |voter: NodeId| match logs.iter().find(|log| log.member == voter) {
+        Some(log) => !log.is_recovering && log.last <= candidate.last,
+        None => false,
+    };
+    let configuration = Configuration {
+        voters: candidate.voters.clone(),
+        outgoing: candidate.outgoing.clone(),
+        ..Configuration::default()
+    };
+    configuration.is_quorum(grants_vote)
+}
+
+/// Returns the keys that each range of a shard is to serve. The ranges are ordered by their first
+/// keys, and of two with the same first key, the one with the better claim comes first.
+fn divide(ranges: &[LedRange<'_>]) -> Vec<Span> {
+    let mut spans = Vec::new();
+    // The keys of the last range so far that has kept any.
+    let mut taken: Option<Span> = None;
+    for (place, range) in ranges.iter().enumerate() {
+        let span = &range.header.span;
+        let limit = if !range.header.is_suspended {
+            // A range that serves keeps all its keys.
+            None
+        } else if taken.as_ref().is_some_and(|taken| taken.has(&span.start)) {
+            // A range with a better claim has the first key, so this range keeps nothing.
+            Some(span.start.clone())
+        } else {
+            // This range ends where the next one begins, because that one was split from it and so
+            // has the newer state.
+            let mut starts = ranges[place..].iter().map(|later| &later.header.span.start);
+            starts.find(|start| **start > span.start).cloned()
         };
-        let kept = span.intersect(&Span { start: span.start.clone(), end });
+
+        let kept = span.intersect(&Span { start: span.start.clone(), end: limit });
         if !kept.is_empty() {
-            last = Some(kept.clone());
+            taken = Some(kept.clone());
         }
         spans.push(kept);
     }

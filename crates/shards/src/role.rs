@@ -51,14 +51,22 @@ impl Role {
     /// Fails with [`Error::Denied`] unless this role may make the call.
     pub(crate) fn authorize(self, call: &Call) -> Result<(), Error> {
         let needed = Role::needed_for(call);
-        if self < needed {
+        if !self.includes(needed) {
             return Err(Error::Denied(needed));
         }
         Ok(())
     }
 
+    /// Whether this role may do all that `other` may. The variants are declared in rising order.
+    fn includes(self, other: Role) -> bool {
+        self >= other
+    }
+
+    /// The lowest role that may make the call. Each call is named, so that a new one must be given
+    /// a role.
     fn needed_for(call: &Call) -> Role {
         match call {
+            // Using shards, and the steps that create an empty one (`Reserve` to `Publish`).
             Call::Locate(..)
             | Call::OpenSession(_)
             | Call::Propose(..)
@@ -70,6 +78,8 @@ impl Role {
             | Call::Found(_, Contents::Empty(_))
             | Call::Publish(_)
             | Call::Health => Role::Client,
+            // Deleting, backing up (`Export`, `Download`) or restoring a shard (`Upload`, and
+            // `Found` with a backup), and managing the hosts.
             Call::Delete(..)
             | Call::Export(_)
             | Call::Download(..)
@@ -80,6 +90,7 @@ impl Role {
             | Call::Undrain(_)
             | Call::RemoveHost(_)
             | Call::ForceRanges(_) => Role::Operator,
+            // What hosts ask of each other, for the health and for a forced recovery.
             Call::Replicas
             | Call::Inventory(_)
             | Call::Announce(..)

@@ -169,16 +169,16 @@ mutants:
   prints: loses only what the lost hosts had
   edits:
   - file: crates/shards/src/recovery.rs
-    before: "|(log, host)| (log.last, *host)"
-    after: "|(_, host)| *host"
+    before: "|log| (log.last, host_of(log.member))"
+    after: "|log| host_of(log.member)"
 
 - name: lost_range_stays_listed
   bug: The directory keeps a lost range whose keys a forced range has again
   finders: [sharded histories]
   edits:
   - file: crates/shards/src/recovery.rs
-    before: listed != group
-    after: listed != group && false
+    before: listed != range.group
+    after: listed != range.group && false
 
 - name: backup_of_a_range_needs_no_quorum
   bug: A replica that lags or is cut off writes a backup without the newest commands
@@ -292,8 +292,8 @@ mutants:
   prints: the shard is adopted
   edits:
   - file: crates/shards/src/adoption.rs
-    before: header.belongs_to(*group)
-    after: header.belongs_to(*group) && false
+    before: "!header.belongs_to(*group)"
+    after: "!header.belongs_to(*group) || true"
 
 - name: forced_directory_trusts_its_log
   bug: A forced directory deletes a shard by an entry that the lost hosts had overwritten
@@ -309,8 +309,8 @@ mutants:
   prints: only the named hosts are given up
   edits:
   - file: crates/shards/src/router/recovery.rs
-    before: listed.chain(announced)
-    after: listed.chain(&announced[..0])
+    before: hosts.extend(announced);
+    after: hosts.extend(&announced[..0]);
 
 - name: dead_host_keeps_its_vote
   bug: The directory's votes stay on dead hosts, so deaths one after the other end the cluster

@@ -190,7 +190,8 @@ impl<S: Shard> Front for ShardFront<S> {
 }
 
 impl<S: Shard> ShardFront<S> {
-    /// Describes the client of a new connection, and counts the connection for that client.
+    /// Describes the client of a new connection, and counts the connection for that client. If a
+    /// host has opened the connection, `forwarded_for` is the client for which it forwards.
     pub(crate) fn caller(
         &self,
         client: &Client,
@@ -206,8 +207,11 @@ impl<S: Shard> ShardFront<S> {
         origin.identify(share);
         origin.identify(&forward_share);
 
+        // The role is that of the original client, and not that of a host which forwards for it.
+        // Otherwise a client could make any call by sending it through another host (invariant 4).
         let name = origin.name.clone();
         let role = role_of(client.transport, name.as_deref());
+
         let forwarding = Forwarding { origin, slots: share.clone() };
         let network = Network::forwarding(self.tls.clone(), forward_share.clone(), forwarding);
         let own_calls = Arc::new(Semaphore::new(OWN_CALLS));
@@ -239,11 +243,11 @@ impl<S: Shard> ShardFront<S> {
         // memory meanwhile (invariant 5). So it displaces a client that has much more, or fails.
         if let (Verdict::Forward, Some(present)) = (&verdict, &mut large_memory) {
             let mut memory = caller.forward_share.nothing_of(Resource::Requests);
-            match memory.claim(present.amount()) {
-                true => *present = memory,
-                false => {
-                    verdict = Verdict::Refuse(Error::unavailable("the host forwards too much"))
-                }
+            let is_claimed = memory.claim(present.amount());
+            if is_claimed {
+                *present = memory;
+            } else {
+                verdict = Verdict::Refuse(Error::unavailable("the host forwards too much"));
             }
         }
 
@@ -255,13 +259,21 @@ impl<S: Shard> ShardFront<S> {
         Ok(Admitted { number, request, verdict, call_memory, large_memory })
     }
 
+    /// Decides whether this host serves a request, forwards it or refuses it.
     fn judge(&self, request: &Request, caller: &Caller) -> Verdict {
+        // The role is checked before forwarding too, so that a denied call costs no other host.
         if let Err(denied) = caller.role.authorize(&request.call) {
             return Verdict::Refuse(denied);
         }
-        if caller.name.as_ref().is_some_and(|name| !caller.share.is_within_rate(name)) {
-            return Verdict::Refuse(Error::unavailable("the client exceeds its rate"));
+
+        // Rates are set for common names. Asking counts this request towards the client's rate.
+        if let Some(name) = &caller.name {
+            let is_within_rate = caller.share.is_within_rate(name);
+            if !is_within_rate {
+                return Verdict::Refuse(Error::unavailable("the client exceeds its rate"));
+            }
         }
+
         match request.to {
             Some(to) if to != self.router.groups.host_id() => Verdict::Forward,
             _ => Verdict::Serve,
@@ -346,7 +358,8 @@ fn time_for(message: &Bytes) -> Duration {
     MESSAGE_TIMEOUT * (1 + message.len() / REQUEST_BYTES_MAX) as u32
 }
 
-/// The role of a client with this common name. Without TLS, nobody can prove a name.
+/// The role of a client with this common name. Without TLS, nobody can prove a name, so everyone
+/// gets the highest role.
 fn role_of(transport: Transport, name: Option<&str>) -> Role {
     match transport {
         Transport::Plain => Role::Host,
@@ -373,19 +386,26 @@ impl Callback for Admission<'_> {
             refusal
         };
 
-        // Browsers are refused, because any web page may open a WebSocket to any host.
-        if request.uri().path() != PATH || request.headers().contains_key(header::ORIGIN) {
+        // Browsers are refused, because any web page may open a WebSocket to any host. They always
+        // send the header `Origin`, and the shards' clients never do.
+        let is_browser = request.headers().contains_key(header::ORIGIN);
+        if is_browser || request.uri().path() != PATH {
             return Err(refusal(&format!("this port serves only {PATH}")));
         }
 
-        // Whoever may name another client gets the role and the share of that client.
+        // Without this header, the client speaks for itself.
         let Some(origin) = request.headers().get(ORIGIN_HEADER) else { return Ok(response) };
-        if role_of(self.client.transport, self.client.common_name.as_deref()) != Role::Host {
+
+        // The connection gets the role and the share of whichever client the header names, so only
+        // a host may send the header.
+        let own_role = role_of(self.client.transport, self.client.common_name.as_deref());
+        if own_role != Role::Host {
             return Err(refusal("only a host may forward for another client"));
         }
         let Some(origin) = Origin::from_header(origin.as_bytes()) else {
             return Err(refusal("the name of the original client is malformed"));
         };
+
         *self.forwarded_for = Some(origin);
         Ok(response)
     }

@@ -44,109 +44,109 @@ pub(crate) const STEPS_MAX: usize = 1024;
 type Answers = BTreeMap<NodeId, Result<Inventory, Error>>;
 
 impl<S: Shard> Router<S> {
-    /// Takes the next steps of a recovery from the loss of these hosts. Succeeds with the lost keys
-    /// once no step is left.
+    /// Takes the next steps of a forced recovery from the loss of these hosts. Succeeds with the
+    /// lost keys once no step is left. Until then it fails, and the client calls again.
     pub(super) async fn force_ranges(&self, lost: Vec<NodeId>) -> Result<Vec<LostKeys>, Error> {
         let mut surveys = Vec::new();
         for _ in 0..SURVEYS {
             surveys.push(self.survey_without(&lost).await?);
         }
-        let mut plans: Vec<Plan> = surveys.iter().map(Survey::plan).collect();
-        let last = plans.pop().expect("there is a survey");
+        let mut earlier: Vec<Plan> = surveys.iter().map(Survey::plan).collect();
+        let last = earlier.pop().expect("there is a survey");
 
-        let is_agreed = |group, step| plans.iter().all(|plan| plan.steps.get(group) == Some(step));
-        let due = last.steps.iter().filter(|(group, step)| is_agreed(*group, *step));
-        let due: Vec<_> = due.filter(|(_, step)| **step != Step::Wait).collect();
-        let directory = match plans.iter().all(|plan| plan.directory == last.directory) {
-            true => last.directory,
-            false => DirectoryStep::Wait,
-        };
-        if !due.is_empty()
-            || matches!(directory, DirectoryStep::Force(..) | DirectoryStep::Adopt(_))
-        {
+        // Take the steps on which all plans agree. Only the next call can see their results.
+        let range_steps = agreed_range_steps(&last, &earlier);
+        let directory_step = agreed_directory_step(&last, &earlier);
+        let changes_directory =
+            matches!(directory_step, DirectoryStep::Force(..) | DirectoryStep::Adopt(_));
+        if changes_directory || !range_steps.is_empty() {
             let (for_directory, for_ranges) =
-                join(self.recover_directory(directory, surveys), self.distribute(&due)).await;
+                join(self.recover_directory(directory_step, surveys), self.distribute(range_steps))
+                    .await;
             for_directory.and(for_ranges).map_err(Error::with_doubt)?;
             return Err(Error::in_doubt("the recovery goes on; call again to complete it"));
         }
 
-        // A range that is without a leader only for a moment has nothing to do with the loss.
-        let is_open = |(group, step): &(&GroupId, &Step)| {
-            **step != Step::Wait || plans.iter().all(|plan| plan.steps.contains_key(group))
-        };
-        if let Some((group, _)) = last.steps.iter().find(is_open) {
+        // No step is due, so the recovery is complete unless something still waits or changes.
+        if let Some(group) = first_unfinished_group(&last, &earlier) {
             return Err(Error::Unavailable(format!(
                 "range {group} waits for a leader, its own or that of another range; if the health \
                  shows a troubled replica, restart its host, or else stop that host for good and \
                  name it as lost"
             )));
         }
-        if directory != DirectoryStep::Serve {
+        if directory_step != DirectoryStep::Serve {
             return Err(Error::unavailable(
                 "the directory waits for a leader, or for a host to catch up; see the health",
             ));
         }
-        if plans.iter().any(|plan| plan.lost != last.lost) {
+        if earlier.iter().any(|plan| plan.lost != last.lost) {
             return Err(Error::unavailable("the ranges have changed meanwhile; call again"));
         }
         Ok(last.lost)
     }
 
-    /// Asks all hosts that remain for their inventories.
+    /// Asks all hosts that remain for their inventories. Fails if one of them does not answer, or
+    /// if a host in `lost` still runs.
     async fn survey_without(&self, lost: &[NodeId]) -> Result<Survey, Error> {
-        let current = match has_leader(&self.root.status()) {
-            true => self.read(Directory::clone).await.ok().map(Arc::new),
-            false => None,
-        };
+        let current = self.read_current_directory().await;
         let is_current = current.is_some();
         let mut directory = current.unwrap_or_else(|| self.directory());
-
-        // Without a current directory, this host may have missed shards and hosts for good. So it
-        // takes the newest copy that any host has, and goes on to the hosts that the others know.
         let announced = if is_current { Vec::new() } else { self.announced_hosts()? };
+
+        // Ask the hosts that this one knows, and then those that their answers bring to light.
         let mut answers = Answers::new();
         let mut needed = BTreeSet::from_iter(self.root.raw().status().configuration.members());
         needed.extend(directory.hosts.keys());
         loop {
             needed.retain(|host| !lost.contains(host));
-            let unasked = Vec::from_iter(needed.iter().filter(|host| !answers.contains_key(host)));
+            let unasked: Vec<NodeId> =
+                needed.iter().copied().filter(|host| !answers.contains_key(host)).collect();
             if unasked.is_empty() {
                 break;
             }
-            let known = (!is_current).then_some(directory.position());
-            let asked = join_all(unasked.iter().map(|host| self.inventory_of(**host, known))).await;
-            answers.extend(unasked.into_iter().copied().zip(asked));
+
+            let known = if is_current { None } else { Some(directory.position()) };
+            let asked = join_all(unasked.iter().map(|host| self.inventory_of(*host, known))).await;
+            answers.extend(unasked.into_iter().zip(asked));
+
+            // Without a current directory, this host may have missed shards and hosts for good. So
+            // it takes the newest copy of any host, and goes on to the hosts that the others know.
             if !is_current {
                 directory = self.keep_newest_copy(&mut answers);
                 needed = known_hosts(&directory, &answers, &announced);
             }
         }
 
-        let mut hosts = BTreeMap::new();
-        for (host, answer) in answers.into_iter().filter(|(host, _)| needed.contains(host)) {
-            let missing =
-                |error: Error| Error::HostMissing(host, error.without_doubt().to_string());
-            let inventory = answer.map_err(missing)?;
-            if let Some(running) = inventory.connected.iter().find(|own| lost.contains(own)) {
-                return Err(Error::HostRuns(*running));
-            }
-            hosts.insert(host, inventory);
+        // A host that was asked may have turned out to be removed, and then does not count.
+        answers.retain(|host, _| needed.contains(host));
+        let hosts = check_answers(answers, lost)?;
+        let own = self.groups.host_id();
+        if lost.contains(&own) {
+            return Err(Error::HostRuns(own));
         }
-        match self.groups.host_id() {
-            own if lost.contains(&own) => Err(Error::HostRuns(own)),
-            _ => Ok(Survey { directory, is_current, hosts }),
-        }
+        Ok(Survey { directory, is_current, hosts })
     }
 
-    /// Takes the copies of the directory out of `answers`, and makes the newest one this host's.
+    /// Reads the directory linearizably. Returns `None` if the directory does not serve.
+    async fn read_current_directory(&self) -> Option<Arc<Directory>> {
+        if !has_leader(&self.root.status()) {
+            return None;
+        }
+        self.read(Directory::clone).await.ok().map(Arc::new)
+    }
+
+    /// Takes the copies of the directory out of `answers`, and makes the newest one this host's,
+    /// unless its own is as new. Returns the copy that this host then has.
     fn keep_newest_copy(&self, answers: &mut Answers) -> Arc<Directory> {
-        let mut own = lock(&self.copy);
-        for copy in answers.values_mut().flatten().filter_map(|inventory| inventory.copy.take()) {
-            if copy.position() > own.position() {
-                *own = Arc::new(copy);
+        let mut newest = lock(&self.copy);
+        for inventory in answers.values_mut().flatten() {
+            let Some(copy) = inventory.copy.take() else { continue };
+            if copy.position() > newest.position() {
+                *newest = Arc::new(copy);
             }
         }
-        own.clone()
+        newest.clone()
     }
 
     async fn inventory_of(
@@ -176,10 +176,21 @@ impl<S: Shard> Router<S> {
         let replicas = self.groups.list().into_iter().map(|status| self.examine(status));
         let replicas = join_all(replicas).await;
 
+        Inventory {
+            root: self.root_member(),
+            report: self.introduction(),
+            replicas,
+            connected: self.connected_hosts(),
+            copy: if is_newer { Some(Directory::clone(&copy)) } else { None },
+        }
+    }
+
+    /// Describes this host's member of the root group, whose state is the directory.
+    fn root_member(&self) -> RootMember {
         let status = self.root.raw().status();
         let addresses = |host| status.configuration.addresses.get(&host).cloned();
         let hosts = status.configuration.members();
-        let root = RootMember {
+        RootMember {
             log: Log::of(&status),
             term: status.soft_state.term,
             durable_term: status.durable_term,
@@ -187,13 +198,6 @@ impl<S: Shard> Router<S> {
             leads: status.soft_state.role == RoleKind::Leader,
             hosts: hosts.map(|host| (host, addresses(host).unwrap_or_default())).collect(),
             removed: status.applied_state.membership.removed().to_vec(),
-        };
-        Inventory {
-            report: self.introduction(),
-            root,
-            replicas,
-            connected: self.connected_hosts(),
-            copy: is_newer.then(|| Directory::clone(&copy)),
         }
     }
 
@@ -201,20 +205,27 @@ impl<S: Shard> Router<S> {
         self.groups.hosts().iter().filter(|host| host.is_up).map(|host| host.id).collect()
     }
 
+    /// Describes this host's replica of a group, and leaves out what cannot be read now.
     async fn examine(&self, GroupStatus { id: group, leader, .. }: GroupStatus) -> Replica {
         let host = self.groups.host_id();
         let mut replica = Replica { group, host, log: None, header: None, is_current: false };
+
+        // A replica that is opening or has failed shows nothing, and one within a split only its
+        // log.
         let Ok(range) = self.groups.get(group) else { return replica };
         let status = range.raw().status();
         replica.log = Some(Log::of(&status));
         if status.applied_state.pending_split().is_some() {
             return replica;
         }
+
+        // A leader counts as such only if a quorum confirms its read.
         let leads = leader == Some(host);
         let level = if leads { ReadLevel::Linearizable } else { OWN_STATE };
         let read = range.read_at(level, |range: &Range<S>, _| range.header().cloned());
         if let Some(Ok(header)) = within(&*self.runtime, READ_TIMEOUT, read).await {
-            (replica.header, replica.is_current) = (header, leads);
+            replica.header = header;
+            replica.is_current = leads;
         }
         replica
     }
@@ -222,7 +233,7 @@ impl<S: Shard> Router<S> {
     async fn recover_directory(
         &self,
         step: DirectoryStep,
-        mut surveys: Vec<Survey>,
+        surveys: Vec<Survey>,
     ) -> Result<(), Error> {
         match step {
             DirectoryStep::Serve | DirectoryStep::Wait => Ok(()),
@@ -233,13 +244,7 @@ impl<S: Shard> Router<S> {
                 self.ask(host, Call::ForceDirectory(force), SURVEY_TIMEOUT).await.map(drop)
             }
             DirectoryStep::Adopt(history) => {
-                // One survey may miss a range that moves. The last one that has it counts.
-                let ranges = surveys.iter().flat_map(Survey::led_ranges);
-                let ranges: BTreeMap<_, _> = ranges.map(|range| (range.group, range)).collect();
-                let Survey { directory, hosts, .. } = surveys.pop().expect("there is a survey");
-                let hosts = hosts.into_iter().map(|(id, host)| (id, host.report)).collect();
-                let copy = Arc::unwrap_or_clone(directory);
-                let adopted = adopt(copy, history, hosts, ranges.into_values().collect());
+                let adopted = adopt_surveyed(surveys, history);
                 tracing::warn!(history, shards = adopted.shards.len(), "replacing the directory");
                 self.change(Change::Adopt(Box::new(adopted))).await.map(drop)
             }
@@ -250,9 +255,14 @@ impl<S: Shard> Router<S> {
     /// contact with a leader. The next survey shows the result.
     pub(super) fn force_directory(&self, force: DirectoryForce) -> Result<Served, Error> {
         let DirectoryForce { after, commit, hosts } = force;
+
+        // All hosts but those in `hosts` are given up. If one of them runs, the result could be a
+        // split brain.
         if let Some(running) = self.connected_hosts().iter().find(|id| !hosts.contains_key(id)) {
             return Err(Error::HostRuns(*running));
         }
+
+        // This host was chosen for having the highest commit index, which a restart can lower.
         let status = self.root.raw().status();
         if status.commit < commit {
             return Err(Error::unavailable("the host has restarted meanwhile; call again"));
@@ -264,63 +274,88 @@ impl<S: Shard> Router<S> {
         if !hosts.keys().all(|host| (NodeId(1)..=HOST_ID_MAX).contains(host)) {
             return Err(Error::invalid("no host can have such an ID"));
         }
+
         self.root.raw().force(after, hosts);
         Ok(Served::Done)
     }
 
-    /// Gives each step to its host.
-    async fn distribute(&self, steps: &[(&GroupId, &Step)]) -> Result<(), Error> {
+    /// Has each step taken by its host. No step may be [`Step::Wait`].
+    async fn distribute(&self, steps: Vec<(GroupId, Step)>) -> Result<(), Error> {
         let mut by_host: BTreeMap<NodeId, Vec<(GroupId, Step)>> = BTreeMap::new();
-        for &(&group, step) in steps {
+        for (group, step) in steps {
             match step.host() {
-                Some(host) => by_host.entry(host).or_default().push((group, step.clone())),
+                Some(host) => by_host.entry(host).or_default().push((group, step)),
+                // The step is `Forget`, which changes only the directory.
                 None => drop(self.change(Change::Forget(group)).await?),
             }
         }
 
+        // All hosts work at the same time. The next call plans the steps beyond the limit again.
         let calls = by_host.into_iter().map(|(host, mut steps)| async move {
             steps.truncate(STEPS_MAX);
-            match host == self.groups.host_id() {
-                true => self.take_steps(steps).await,
-                false => self.ask(host, Call::Steps(steps), 2 * STEPS_TIMEOUT).await,
+            if host == self.groups.host_id() {
+                self.take_steps(steps).await
+            } else {
+                self.ask(host, Call::Steps(steps), 2 * STEPS_TIMEOUT).await
             }
         });
-        join_all(Vec::from_iter(calls)).await.into_iter().try_for_each(|result| result.map(drop))
+        for result in join_all(Vec::from_iter(calls)).await {
+            result?;
+        }
+        Ok(())
     }
 
+    /// Takes steps on this host, all at the same time, and returns the first error.
     pub(super) async fn take_steps(&self, steps: Vec<(GroupId, Step)>) -> Result<Served, Error> {
-        let steps = steps.into_iter().take(STEPS_MAX).map(|(group, step)| self.take(group, step));
-        let results = within(&*self.runtime, STEPS_TIMEOUT, join_all(steps)).await;
-        results.into_iter().flatten().collect::<Result<(), Error>>().map(|()| Served::Done)
+        let steps = steps.into_iter().take(STEPS_MAX);
+        let taking = join_all(steps.map(|(group, step)| self.take_step(group, step)));
+
+        // A timeout is no error, because the next survey shows what is still to be done.
+        let Some(results) = within(&*self.runtime, STEPS_TIMEOUT, taking).await else {
+            return Ok(Served::Done);
+        };
+        for result in results {
+            result?;
+        }
+        Ok(Served::Done)
     }
 
     /// Takes a step if its precondition holds on this host. The sender's survey may be old, and the
     /// sender may be wrong.
-    async fn take(&self, group: GroupId, step: Step) -> Result<(), Error> {
-        let refused = |reason| Err(Error::Unavailable(format!("range {group} {reason}")));
+    async fn take_step(&self, group: GroupId, step: Step) -> Result<(), Error> {
         if step.host() != Some(self.groups.host_id()) {
             return Err(Error::invalid("the step is not for this host"));
         }
-        let replica = self.examine(self.groups.status(group).map_err(Error::unavailable)?).await;
+        let status = self.groups.status(group).map_err(Error::unavailable)?;
+        let replica = self.examine(status).await;
 
+        let refused = |reason| Err(Error::Unavailable(format!("range {group} {reason}")));
         match step {
             // The library refuses a range that hears from a leader.
             Step::Force(_) => {
                 let forced = self.groups.force_single_member_with(group, RangeCommand::Suspend);
                 forced.await.map_err(Error::in_doubt)
             }
-            Step::Resume(_, span) if replica.header.is_some_and(|own| own.is_suspended) => {
+            // Resuming drops all keys outside `span`, so a range that serves must never do it.
+            Step::Resume(_, span) => {
+                if !replica.header.is_some_and(|header| header.is_suspended) {
+                    return refused("is not suspended");
+                }
                 self.resume(group, span).await
             }
-            Step::Resume(..) => refused("is not suspended"),
-            Step::Discard(_) if replica.log.is_some_and(|log| log.is_empty()) => {
+            // A replica that has any data may be the last copy of its range.
+            Step::Discard(_) => {
+                if !replica.is_empty() {
+                    return refused("has data on this host, and so is not discarded");
+                }
                 self.groups.force_delete(group).await.map_err(Error::in_doubt)
             }
-            Step::Discard(_) => refused("has data on this host, and so is not discarded"),
             Step::Wait | Step::Forget => unreachable!("such a step names no host"),
         }
     }
 
+    /// Lets a suspended range serve `span`. Its new epoch keeps its fencing tokens above those of
+    /// the commands that it has lost.
     async fn resume(&self, group: GroupId, span: Span) -> Result<(), Error> {
         let Outcome::Epoch(epoch) = self.change(Change::NextEpoch).await? else {
             return Err(unexpected());
@@ -331,11 +366,80 @@ impl<S: Shard> Router<S> {
     }
 }
 
+/// The steps of the last plan that all earlier plans have too, except for waiting.
+fn agreed_range_steps(last: &Plan, earlier: &[Plan]) -> Vec<(GroupId, Step)> {
+    let mut agreed = Vec::new();
+    for (group, step) in &last.steps {
+        let is_agreed = earlier.iter().all(|plan| plan.steps.get(group) == Some(step));
+        if is_agreed && *step != Step::Wait {
+            agreed.push((*group, step.clone()));
+        }
+    }
+    agreed
+}
+
+/// What all plans ask for the directory, or waiting if they differ.
+fn agreed_directory_step(last: &Plan, earlier: &[Plan]) -> DirectoryStep {
+    if earlier.iter().all(|plan| plan.directory == last.directory) {
+        last.directory.clone()
+    } else {
+        DirectoryStep::Wait
+    }
+}
+
+/// The first group of the last plan that keeps the recovery from being complete.
+fn first_unfinished_group(last: &Plan, earlier: &[Plan]) -> Option<GroupId> {
+    for (group, step) in &last.steps {
+        // A range that is without a leader only for a moment has nothing to do with the loss.
+        let was_sound = earlier.iter().any(|plan| !plan.steps.contains_key(group));
+        let waits_briefly = *step == Step::Wait && was_sound;
+        if !waits_briefly {
+            return Some(*group);
+        }
+    }
+    None
+}
+
+/// Returns the inventories in `answers`. Fails if a host has given none, or if it is connected to a
+/// host in `lost`.
+fn check_answers(answers: Answers, lost: &[NodeId]) -> Result<BTreeMap<NodeId, Inventory>, Error> {
+    let mut inventories = BTreeMap::new();
+    for (host, answer) in answers {
+        let inventory = match answer {
+            Ok(inventory) => inventory,
+            Err(error) => return Err(Error::HostMissing(host, error.without_doubt().to_string())),
+        };
+        if let Some(running) = inventory.connected.iter().find(|peer| lost.contains(peer)) {
+            return Err(Error::HostRuns(*running));
+        }
+        inventories.insert(host, inventory);
+    }
+    Ok(inventories)
+}
+
 /// The hosts that the directory or any host knows or that have announced themselves, and of whose
 /// removal no host knows.
 fn known_hosts(directory: &Directory, answers: &Answers, announced: &[NodeId]) -> BTreeSet<NodeId> {
     let members = || answers.values().flatten().map(|inventory| &inventory.root);
-    let listed = members().flat_map(|member| member.hosts.keys()).chain(directory.hosts.keys());
-    let is_removed = |host: &&NodeId| members().any(|member| member.removed.contains(host));
-    listed.chain(announced).filter(|host| !is_removed(host)).copied().collect()
+
+    let mut hosts: BTreeSet<NodeId> = directory.hosts.keys().copied().collect();
+    hosts.extend(members().flat_map(|member| member.hosts.keys()));
+    hosts.extend(announced);
+
+    hosts.retain(|host| !members().any(|member| member.removed.contains(host)));
+    hosts
+}
+
+/// Makes the directory for `history` from the last survey's copy and hosts, and from the ranges
+/// that any of the surveys has found.
+fn adopt_surveyed(mut surveys: Vec<Survey>, history: u64) -> Directory {
+    // One survey may miss a range that moves. The last one that has it counts.
+    let mut ranges = BTreeMap::new();
+    for range in surveys.iter().flat_map(Survey::led_ranges) {
+        ranges.insert(range.group, range);
+    }
+
+    let last = surveys.pop().expect("there is a survey");
+    let reports = last.hosts.into_iter().map(|(id, inventory)| (id, inventory.report)).collect();
+    adopt(Arc::unwrap_or_clone(last.directory), history, reports, ranges.into_values().collect())
 }
