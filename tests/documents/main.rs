@@ -161,14 +161,33 @@ const LIBRARY_DEPENDENCIES_MAX: usize = 37;
 
 #[test]
 fn the_library_has_few_dependencies() {
-    let tree = "tree --offline --locked -p jangada --edges normal,build --prefix none";
+    let others = foreign_dependencies("-p jangada");
+    assert!((1..=LIBRARY_DEPENDENCIES_MAX).contains(&others.len()), "{others:#?}");
+}
+
+const SHARDS_DEPENDENCIES_MAX: usize = 62;
+
+#[test]
+fn the_shards_have_few_dependencies() {
+    let others = foreign_dependencies("-p jangada-shards");
+    assert!((1..=SHARDS_DEPENDENCIES_MAX).contains(&others.len()), "{others:#?}");
+
+    let with_tls = foreign_dependencies("-p jangada-shards --features tls");
+    for unneeded in ["h2 ", "rcgen "] {
+        assert!(!with_tls.iter().any(|name| name.starts_with(unneeded)), "{with_tls:#?}");
+    }
+}
+
+/// The names and versions of the other projects' crates that a user of this package builds.
+fn foreign_dependencies(package: &str) -> BTreeSet<String> {
+    let tree = format!("tree --offline --locked {package} --edges normal,build --prefix none");
     let mut cargo = std::process::Command::new(env!("CARGO"));
     let output = cargo.args(tree.split(' ')).current_dir(root()).output().expect("cargo runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
     let text = String::from_utf8_lossy(&output.stdout);
     let others = text.lines().filter(|line| !line.starts_with("jangada"));
-    let others: BTreeSet<_> = others.map(|line| line.trim_end_matches(" (*)")).collect();
-    assert!((1..=LIBRARY_DEPENDENCIES_MAX).contains(&others.len()), "{others:#?}");
+    others.map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
 #[test]

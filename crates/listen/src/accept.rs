@@ -11,13 +11,12 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use jangada_tls::{Certificate, Handshakes, Stream};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::watch;
 
-use crate::front::{Client, Connection, Front, Stopping, Transport};
-use crate::limiter::ConnectionSlot;
+use crate::front::{Connection, Front, Stopping};
+use crate::security::{Security, secure};
 
 /// The idle time before the first TCP keepalive probe, and the interval between probes. It is Go's
 /// default.
@@ -25,24 +24,6 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// How long to wait after `accept` has failed for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-
-/// How long a TLS handshake may take: several round trips around the globe between loaded hosts.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The first byte of every TLS handshake, and of no request in plain text.
-const TLS_RECORD: u8 = 0x16;
-
-/// Whether a listener's connections use TLS.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub enum Security {
-    /// No connection uses TLS.
-    Plain,
-    /// Every connection uses TLS.
-    Tls(Arc<Handshakes>),
-    /// The first byte decides, because an `http` and an `https` URL share the port.
-    Either(Arc<Handshakes>),
-}
 
 /// A socket on which clients connect.
 #[derive(Debug)]
@@ -168,52 +149,6 @@ impl Rejections {
             tracing::warn!(%remote, %error, "rejected connection on client endpoint");
         }
     }
-}
-
-/// Performs the TLS handshake, unless TLS is off, or optional and the client begins without it.
-async fn secure(
-    stream: TcpStream,
-    remote: SocketAddr,
-    security: &Security,
-    slot: &ConnectionSlot,
-) -> io::Result<(Stream<TcpStream>, Client)> {
-    let plain = Client { transport: Transport::Plain, common_name: None, remote: Some(remote) };
-    let (Security::Tls(handshakes) | Security::Either(handshakes)) = security else {
-        return Ok((Stream::Plain(stream), plain));
-    };
-    let handshake = async {
-        let mut first = [0];
-        let is_tls = stream.peek(&mut first).await? > 0 && first[0] == TLS_RECORD;
-        if !is_tls && matches!(security, Security::Either(_)) {
-            return Ok((Stream::Plain(stream), plain));
-        }
-        let accepting = handshakes.accept_here(stream, remote);
-        let (stream, certificate) = slot.share().in_turns(accepting).await?;
-        let common_name =
-            certificate.and_then(|certificate| identify(certificate, remote, handshakes, slot));
-        let client = Client { transport: Transport::Tls, common_name, ..plain };
-        Ok((Stream::Tls(Box::new(stream)), client))
-    };
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out");
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(late)?
-}
-
-/// Counts a connection for its certificate's common name, which it returns, and arranges for the
-/// connection to close if the certificate is revoked.
-fn identify(
-    certificate: Certificate,
-    remote: SocketAddr,
-    handshakes: &Handshakes,
-    slot: &ConnectionSlot,
-) -> Option<Arc<str>> {
-    let name = Some(Arc::<str>::from(&*certificate.common_name)).filter(|name| !name.is_empty());
-    name.iter().for_each(|name| slot.share().identify(name));
-    let revoked = handshakes.until_revoked(certificate);
-    slot.end_after(async move {
-        revoked.await;
-        tracing::info!(%remote, "closed a connection: certificate revoked");
-    });
-    name
 }
 
 /// Enables `TCP_NODELAY`, so that small responses leave at once, and keepalive, which detects

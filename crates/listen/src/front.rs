@@ -5,12 +5,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada_tls::Stream;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::limiter::{ConnectionSlot, Limiter};
 use crate::shutdown::ShutdownSignal;
+
+#[cfg(feature = "tls")]
+type Stream = jangada_tls::Stream<TcpStream>;
+#[cfg(not(feature = "tls"))]
+type Stream = TcpStream;
 
 /// A client protocol, such as etcd's. Each connection gets a clone.
 pub trait Front: Clone + Send + Sync + 'static {
@@ -35,7 +39,7 @@ pub trait Front: Clone + Send + Sync + 'static {
 /// A connection that has a slot, and has finished its TLS handshake if it has one.
 pub struct Connection {
     /// The bytes from and to the client.
-    pub stream: Stream<TcpStream>,
+    pub stream: Stream,
     /// Who is at the other end.
     pub client: Client,
     /// The connection's slot, with its share of the limiter. A task that outlives

@@ -4,21 +4,26 @@
 //! greedy clients. This crate has them once. A protocol implements [`Front`], and a [`Server`]
 //! hands it each connection that has a slot and has finished TLS. The front then takes what its
 //! requests need from the connection's [`Share`] of the [`Limiter`], and builds its responses
-//! within a [`ResponseMemory`]. A front on HTTP/2 serves the connection with [`http2::serve`].
+//! within a [`ResponseMemory`]. A front on HTTP/2 serves the connection with `http2::serve`.
+//!
+//! TLS and HTTP/2 need the features `tls` and `http2`.
 
 mod accept;
 mod front;
 mod hosts;
+#[cfg(feature = "http2")]
 pub mod http2;
 mod limiter;
 mod memory;
 pub mod metered;
 mod rlimit;
+#[cfg_attr(not(feature = "tls"), path = "without_tls.rs")]
+mod security;
 mod server;
 mod shutdown;
 mod upstreams;
 
-pub use accept::{ClientListener, Security, serve_secured, tune_socket};
+pub use accept::{ClientListener, serve_secured, tune_socket};
 pub use front::{Client, Connection, Front, Stopping, Transport};
 pub use hosts::host_is_allowed;
 pub use limiter::{
@@ -27,6 +32,7 @@ pub use limiter::{
 };
 pub use memory::memory_limit;
 pub use rlimit::{open_files, open_files_limit, raise_open_files_limit};
+pub use security::Security;
 pub use server::{Server, client_runtime};
 pub use shutdown::{Ended, NotServing, ShutdownSignal};
 pub use upstreams::{Health, Upstreams};

@@ -7,8 +7,9 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::accept::{ClientListener, Security, serve_secured};
+use crate::accept::{ClientListener, serve_secured};
 use crate::front::Front;
+use crate::security::Security;
 
 /// After how many tasks a busy thread looks for input from sockets. With tokio's default of 61, a
 /// new request would wait for that many turns of busy connections.

@@ -24,7 +24,7 @@ use crate::balancer;
 use crate::directory::{Action, Change, Descriptor, Directory, HostReport, Load};
 use crate::key::{KEY_BYTES_MAX, Key, Span};
 use crate::lock;
-use crate::machine::{Layout, Shard};
+use crate::machine::{Shard, ShardLayout};
 use crate::range::{Header, RangeCommand, ShardId};
 use crate::router::{Meter, OWN_STATE, Router, has_leader};
 

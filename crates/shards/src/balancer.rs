@@ -25,14 +25,15 @@ const RANGES_PER_HOST_MIN: u64 = 4;
 const VOTERS_MIN: usize = 3;
 
 /// How shards are placed and split. All hosts should have the same settings, which may change at
-/// any restart.
+/// any restart. Begin with the default, as in `ShardSettings::default().with_replicas(5)`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Settings {
+#[non_exhaustive]
+pub struct ShardSettings {
     /// The length of a round, in which each host reports and the balancer plans: from 10 ms to a
     /// minute. By default a second.
     pub round: Duration,
-    /// The number of replicas of each range, from 1 to 9. By default 3. The directory has as many
-    /// voters, but at least three.
+    /// The number of replicas of each range, from 1 to 9. By default 3. The shard directory has as
+    /// many voters, but at least three.
     pub replicas: usize,
     /// A range with more [bytes](crate::Splittable::bytes) is split. By default 64 MiB.
     pub range_bytes_max: u64,
@@ -50,9 +51,9 @@ pub struct Settings {
     pub actions_per_host: usize,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for ShardSettings {
+    fn default() -> ShardSettings {
+        ShardSettings {
             round: Duration::from_secs(1),
             replicas: 3,
             range_bytes_max: 64 << 20,
@@ -65,7 +66,55 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl ShardSettings {
+    /// Sets [`Self::round`].
+    #[must_use]
+    pub fn with_round(self, round: Duration) -> Self {
+        ShardSettings { round, ..self }
+    }
+
+    /// Sets [`Self::replicas`].
+    #[must_use]
+    pub fn with_replicas(self, replicas: usize) -> Self {
+        ShardSettings { replicas, ..self }
+    }
+
+    /// Sets [`Self::range_bytes_max`].
+    #[must_use]
+    pub fn with_range_bytes_max(self, range_bytes_max: u64) -> Self {
+        ShardSettings { range_bytes_max, ..self }
+    }
+
+    /// Sets [`Self::range_requests_max`].
+    #[must_use]
+    pub fn with_range_requests_max(self, range_requests_max: u64) -> Self {
+        ShardSettings { range_requests_max, ..self }
+    }
+
+    /// Sets [`Self::threshold_percent`].
+    #[must_use]
+    pub fn with_threshold_percent(self, threshold_percent: u64) -> Self {
+        ShardSettings { threshold_percent, ..self }
+    }
+
+    /// Sets [`Self::down_after_rounds`].
+    #[must_use]
+    pub fn with_down_after_rounds(self, down_after_rounds: u64) -> Self {
+        ShardSettings { down_after_rounds, ..self }
+    }
+
+    /// Sets [`Self::pause_rounds`].
+    #[must_use]
+    pub fn with_pause_rounds(self, pause_rounds: u64) -> Self {
+        ShardSettings { pause_rounds, ..self }
+    }
+
+    /// Sets [`Self::actions_per_host`].
+    #[must_use]
+    pub fn with_actions_per_host(self, actions_per_host: usize) -> Self {
+        ShardSettings { actions_per_host, ..self }
+    }
+
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         let rounds = Duration::from_millis(10)..=Duration::from_secs(60);
         let rules = [
@@ -112,7 +161,7 @@ fn without(hosts: &[NodeId], host: NodeId) -> Vec<NodeId> {
 
 /// Returns the actions to begin in this round, at most one for each range. In this order, it
 /// replaces lost replicas, splits ranges, transfers leadership and moves replicas.
-pub fn plan(directory: &Directory, settings: &Settings) -> Vec<(GroupId, Action)> {
+pub fn plan(directory: &Directory, settings: &ShardSettings) -> Vec<(GroupId, Action)> {
     let mut planner = Planner { directory, settings, loads: loads(directory), actions: Vec::new() };
     let reported = directory.ranges.values().filter(|Entry { range, .. }| {
         directory.is_led(range) && !directory.is_deleting(&range.header)
@@ -142,7 +191,7 @@ pub fn plan(directory: &Directory, settings: &Settings) -> Vec<(GroupId, Action)
 #[must_use]
 pub fn place_votes(
     directory: &Directory,
-    settings: &Settings,
+    settings: &ShardSettings,
     voters: &[NodeId],
     leader: NodeId,
 ) -> Vec<NodeId> {
@@ -199,7 +248,7 @@ struct Placement<'a> {
 /// One round of planning.
 struct Planner<'a> {
     directory: &'a Directory,
-    settings: &'a Settings,
+    settings: &'a ShardSettings,
     /// The loads once all actions are done, including those of this round.
     loads: BTreeMap<NodeId, u64>,
     actions: Vec<(GroupId, Action)>,

@@ -4,12 +4,12 @@ use std::time::SystemTime;
 
 use jangada::{Context, GroupId, Index, NodeId, StateMachine};
 
-use super::{Settings, first_hosts, loads, place_votes, plan};
+use super::{ShardSettings, first_hosts, loads, place_votes, plan};
 use crate::directory::{Action, Change, Descriptor, Directory, HostReport, Load, ShardEntry};
 use crate::key::Span;
 use crate::range::{Header, ShardId};
 
-const SETTINGS: Settings = Settings {
+const SETTINGS: ShardSettings = ShardSettings {
     round: std::time::Duration::from_secs(1),
     replicas: 3,
     range_bytes_max: 1000,

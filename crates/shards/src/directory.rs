@@ -9,8 +9,8 @@
 //!
 //! ```text
 //! Reserve "acme"   a creation with the shard ID 7; it ends unless its client renews it
-//! AddGroup 7       the group ID 8; host 1 founds that group, and crashes
-//! AddGroup 7       the group ID 9; host 2 founds that group, and gives it its replicas
+//! AddGroup 7       the group ID 8; host 1 starts that group, and crashes
+//! AddGroup 7       the group ID 9; host 2 starts that group, and gives it its replicas
 //! Ready 9          its ranges cover all keys, so "acme" exists; group 8 is garbage
 //! ```
 //!
@@ -85,7 +85,7 @@ pub struct ShardEntry {
 pub(crate) struct Creation {
     name: String,
     renewed_in: u64,
-    /// The groups that may have been founded for it.
+    /// The groups that may have been started for it.
     groups: BTreeSet<GroupId>,
     /// Those that have all their replicas, by their first keys.
     ready: BTreeMap<Key, Descriptor>,

@@ -3,10 +3,9 @@
 use std::fmt::Display;
 
 use jangada::{ConfigError, NodeError, NodeId};
-use jangada_tls::TlsError;
 use serde::{Deserialize, Serialize};
 
-use crate::role::Role;
+use crate::role::AccessRole;
 
 /// Why a call of a [`Client`](crate::Client) has failed. Nothing was changed, unless the variant
 /// says otherwise.
@@ -49,8 +48,8 @@ pub enum Error {
          hosts that are stopped for good", .0.0
     )]
     HostRuns(NodeId),
-    /// A recovery needs this host, which does not answer for the reason in the text. Earlier steps
-    /// of the recovery stay in effect.
+    /// A forced recovery needs this host, which does not answer for the reason in the text. Earlier
+    /// steps of the recovery stay in effect.
     #[error(
         "host {} may have the last replica of a range; start it, or stop it for good and name it \
          as lost: {}", .0.0, .1
@@ -61,7 +60,7 @@ pub enum Error {
         "permission denied: the call needs the {} role; use a certificate whose common name \
          begins with {:?}", .0, .0.prefix()
     )]
-    Denied(Role),
+    Denied(AccessRole),
     /// An argument is invalid, such as a name or an address.
     #[error("{0}")]
     Invalid(String),
@@ -139,7 +138,7 @@ impl Error {
 /// Why a host cannot start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum StartError {
+pub enum HostStartError {
     /// A setting is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -147,8 +146,9 @@ pub enum StartError {
     #[error(transparent)]
     Node(#[from] NodeError),
     /// A certificate or a key cannot be used.
+    #[cfg(feature = "tls")]
     #[error(transparent)]
-    Tls(#[from] TlsError),
+    Tls(#[from] jangada_tls::TlsError),
     /// The system refuses a port, a thread or a directory.
     #[error(transparent)]
     Io(#[from] std::io::Error),

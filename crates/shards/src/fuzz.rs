@@ -1,7 +1,6 @@
 //! Entry points for `jangada-fuzz`. They are not part of the crate's stable interface.
 
 use std::collections::BTreeMap;
-use std::io::Cursor;
 use std::net::Ipv4Addr;
 
 use bytes::Bytes;
@@ -18,7 +17,7 @@ use crate::net::Origin;
 use crate::protocol::{Blob, Call, Contact, Contents, Request, Response, Route, Served, Versioned};
 use crate::range::{ShardId, write_prefixed};
 use crate::recovery::{DirectoryForce, Step};
-use crate::role::Role;
+use crate::role::AccessRole;
 
 /// Reads any bytes as a request, as a response, as the header of a forwarding host and as a backup.
 /// Returns whether they are one of those.
@@ -35,7 +34,7 @@ pub fn check(bytes: &[u8]) -> bool {
         assert_eq!(Origin::from_header(origin.to_header().as_bytes()).as_ref(), Some(origin));
     }
 
-    let parts = read_parts(&mut Cursor::new(bytes));
+    let parts = read_parts(bytes);
     if let Ok(parts) = &parts {
         assert!(covers_all_keys(parts.iter().map(|(_, part)| &part.span)));
         assert!(parts.iter().all(|(position, part)| position + part.bytes <= bytes.len() as u64));
@@ -73,7 +72,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
 }
 
 /// One call of each kind, with the least role that the guide allows to make it.
-pub(crate) fn calls() -> Vec<(Role, Call)> {
+pub(crate) fn calls() -> Vec<(AccessRole, Call)> {
     let group = GroupId(1000);
     let shard = ShardId(1000);
     let host = NodeId(9);
@@ -82,32 +81,32 @@ pub(crate) fn calls() -> Vec<(Role, Call)> {
     let hosts = BTreeMap::from([(host, vec!["h9:1".to_owned()])]);
     let force = DirectoryForce { after: Term(3), commit: Index(5), hosts };
     vec![
-        (Role::Client, Call::Locate(name(), "key".into())),
-        (Role::Client, Call::OpenSession(group)),
-        (Role::Client, Call::Propose(group, Some((SessionId(3), 1)), Versioned(1, blob()))),
-        (Role::Client, Call::Query(group, Versioned(1, blob()))),
-        (Role::Client, Call::Find(name())),
-        (Role::Client, Call::List),
-        (Role::Client, Call::Reserve(name())),
-        (Role::Client, Call::Renew(shard)),
-        (Role::Client, Call::Found(shard, Contents::Empty(Some(Versioned(1, blob()))))),
-        (Role::Client, Call::Publish(group)),
-        (Role::Client, Call::Health),
-        (Role::Operator, Call::Found(shard, Contents::Backup(Span::default(), 1))),
-        (Role::Operator, Call::Delete(name(), shard)),
-        (Role::Operator, Call::Export(group)),
-        (Role::Operator, Call::Download(1, 0)),
-        (Role::Operator, Call::Upload(Some(1), 0, blob())),
-        (Role::Operator, Call::AddHost(host, "h9:1".to_owned())),
-        (Role::Operator, Call::Drain(host)),
-        (Role::Operator, Call::Undrain(host)),
-        (Role::Operator, Call::RemoveHost(host)),
-        (Role::Operator, Call::ForceRanges(vec![host])),
-        (Role::Host, Call::Replicas),
-        (Role::Host, Call::Inventory(Some((1, Index(5))))),
-        (Role::Host, Call::Announce(host, "127.0.0.1:1".to_owned())),
-        (Role::Host, Call::Steps(steps.map(|step| (group, step)).into())),
-        (Role::Host, Call::ForceDirectory(force)),
+        (AccessRole::Client, Call::Locate(name(), "key".into())),
+        (AccessRole::Client, Call::OpenSession(group)),
+        (AccessRole::Client, Call::Propose(group, Some((SessionId(3), 1)), Versioned(1, blob()))),
+        (AccessRole::Client, Call::Query(group, Versioned(1, blob()))),
+        (AccessRole::Client, Call::Find(name())),
+        (AccessRole::Client, Call::List),
+        (AccessRole::Client, Call::Reserve(name())),
+        (AccessRole::Client, Call::Renew(shard)),
+        (AccessRole::Client, Call::Found(shard, Contents::Empty(Some(Versioned(1, blob()))))),
+        (AccessRole::Client, Call::Publish(group)),
+        (AccessRole::Client, Call::Health),
+        (AccessRole::Operator, Call::Found(shard, Contents::Backup(Span::default(), 1))),
+        (AccessRole::Operator, Call::Delete(name(), shard)),
+        (AccessRole::Operator, Call::Export(group)),
+        (AccessRole::Operator, Call::Download(1, 0)),
+        (AccessRole::Operator, Call::Upload(Some(1), 0, blob())),
+        (AccessRole::Operator, Call::AddHost(host, "h9:1".to_owned())),
+        (AccessRole::Operator, Call::Drain(host)),
+        (AccessRole::Operator, Call::Undrain(host)),
+        (AccessRole::Operator, Call::RemoveHost(host)),
+        (AccessRole::Operator, Call::ForceRanges(vec![host])),
+        (AccessRole::Host, Call::Replicas),
+        (AccessRole::Host, Call::Inventory(Some((1, Index(5))))),
+        (AccessRole::Host, Call::Announce(host, "127.0.0.1:1".to_owned())),
+        (AccessRole::Host, Call::Steps(steps.map(|step| (group, step)).into())),
+        (AccessRole::Host, Call::ForceDirectory(force)),
     ]
 }
 
@@ -131,7 +130,7 @@ fn results() -> Vec<Result<Served, Error>> {
         Ok(Served::Directory(Outcome::Group(GroupId(2), "a".to_owned()))),
         Ok(Served::Exported(1, 4, Span::default())),
         Ok(Served::Uploaded(1)),
-        Err(Error::Denied(Role::Operator)),
+        Err(Error::Denied(AccessRole::Operator)),
         Err(Error::HostMissing(NodeId(9), "it is silent".to_owned())),
     ]
 }

@@ -6,13 +6,13 @@ use std::fmt::{self, Display, Write};
 use jangada::{GroupId, GroupState, GroupStatus, Index, NodeId, Status, Term};
 use serde::{Deserialize, Serialize};
 
-use crate::balancer::{Settings, shares};
+use crate::balancer::{ShardSettings, shares};
 use crate::directory::{Directory, Entry};
 use crate::key::{Span, gaps};
 
 /// Why a forced directory does not serve yet.
 pub(crate) const FROZEN: &str =
-    "the directory was forced, and serves once `force_ranges` has succeeded; call that again";
+    "the shard directory is in a forced recovery; call `force_ranges` until it succeeds";
 
 /// With fewer zones than this, one of them always has half of the directory's voters.
 const ZONES_MIN: usize = 3;
@@ -32,9 +32,9 @@ pub(crate) struct Survey {
 pub struct Health {
     /// What needs attention, in words. Empty in a healthy cluster.
     pub problems: Vec<String>,
-    /// Whether the directory has a leader. Without one, the list of shards may be old.
+    /// Whether the shard directory has a leader. Without one, the list of shards may be old.
     pub directory_has_leader: bool,
-    /// How many more of its voters can fail before the directory stops.
+    /// How many more of its voters can fail before the shard directory stops.
     pub directory_spare_votes: u64,
     /// The hosts, ordered by ID.
     pub hosts: Vec<HostHealth>,
@@ -54,12 +54,12 @@ pub struct HostHealth {
     pub zone: String,
     /// Whether it has answered at that address within a second.
     pub is_up: bool,
-    /// Whether its member of the directory [can serve](Status::can_serve).
+    /// Whether its member of the shard directory [can serve](Status::can_serve).
     pub can_serve: bool,
     /// By how many milliseconds its clock is ahead of the majority's, if it is more than a second
     /// off.
     pub stray_clock_ms: Option<i64>,
-    /// Whether it votes for the directory.
+    /// Whether it votes for the shard directory.
     pub is_voter: bool,
     /// Whether its disk is too full for another replica.
     pub is_full: bool,
@@ -69,8 +69,8 @@ pub struct HostHealth {
     pub replicas: u64,
     /// How many of them lead.
     pub leaders: u64,
-    /// Its replicas of groups that the directory does not list: those that are being created, split
-    /// off or removed.
+    /// Its replicas of groups that the shard directory does not list: those that are being created,
+    /// split off or removed.
     pub unlisted: u64,
     /// The requests that it serves and the commands that it applies in a second, plus one for each
     /// replica and each leader.
@@ -131,7 +131,7 @@ impl Health {
         directory_has_leader: bool,
         votes: &BTreeMap<NodeId, bool>,
         surveys: &BTreeMap<NodeId, Survey>,
-        settings: &Settings,
+        settings: &ShardSettings,
     ) -> Health {
         let range = |group| RangeHealth::of(&directory.ranges[group], surveys);
         let shards = directory.shards.iter().map(|(name, shard)| ShardHealth {
@@ -197,7 +197,7 @@ impl Health {
     fn directory_problem(&self, is_frozen: bool, replicas: usize) -> Option<String> {
         if !self.directory_has_leader {
             let remedy = "start a majority of its voters, or call `force_ranges` if they are lost";
-            return Some(format!("the directory has no leader; {remedy}"));
+            return Some(format!("the shard directory has no leader; {remedy}"));
         }
         if is_frozen {
             return Some(FROZEN.to_owned());
@@ -209,7 +209,9 @@ impl Health {
         }
         if self.directory_spare_votes == 0 {
             let remedy = "add hosts, or start those that are listed as down";
-            return Some(format!("the loss of one more host would stop the directory; {remedy}"));
+            return Some(format!(
+                "the loss of one more host would stop the shard directory; {remedy}"
+            ));
         }
 
         let zones: BTreeSet<&String> = self.hosts.iter().map(|host| &host.zone).collect();
@@ -217,7 +219,8 @@ impl Health {
             |zone: &&&String| spare_votes(&self.hosts, |own| own.zone == ***zone).is_none();
         let vital = zones.iter().find(is_vital).filter(|_| zones.len() >= ZONES_MIN)?;
         Some(format!(
-            "the loss of the zone {vital:?} would stop the directory; run hosts in three zones"
+            "the loss of the zone {vital:?} would stop the shard directory; run hosts in three \
+             zones"
         ))
     }
 
@@ -227,7 +230,8 @@ impl Health {
         for host @ HostHealth { id: NodeId(id), is_up, is_full, .. } in &self.hosts {
             problems.extend((!is_up).then(|| format!("host {id} does not answer")));
             if *is_up && !host.can_serve && can_any_serve {
-                problems.push(format!("host {id} cannot serve the directory; its log says why"));
+                problems
+                    .push(format!("host {id} cannot serve the shard directory; its log says why"));
             }
             if let Some(offset_ms) = host.stray_clock_ms {
                 let seconds = offset_ms / 1000;
@@ -305,7 +309,7 @@ type Metric<T> = (&'static str, &'static str, fn(&T) -> u64);
 
 const HOST_METRICS: [Metric<HostHealth>; 8] = [
     ("host_up", "Whether the host answers.", |host| host.is_up.into()),
-    ("host_can_serve", "Whether it can serve the directory.", |host| host.can_serve.into()),
+    ("host_can_serve", "Whether it can serve the shard directory.", |host| host.can_serve.into()),
     ("host_clock_stray", "Whether its clock is off.", |host| host.stray_clock_ms.is_some().into()),
     ("host_full", "Whether its disk is full.", |host| host.is_full.into()),
     ("host_draining", "Whether its replicas are to leave.", |host| host.is_draining.into()),

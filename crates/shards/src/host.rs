@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use jangada::driver::Clock;
 use jangada::replica::{decode_value, encode_value};
@@ -16,30 +15,28 @@ use jangada::{
     StorageError,
 };
 use jangada_listen::{Limiter, Limits, Security, Server, ShutdownSignal, Usage};
-use jangada_tls::{
-    Acceptor, AcceptorSettings, Handshakes, KeyPair, Passwords, PeerSecurity, Protocol,
-};
 use tokio::task::JoinSet;
 
 use crate::agent::run_agent;
-use crate::balancer::Settings;
+use crate::balancer::ShardSettings;
 use crate::client::Client;
 use crate::directory::Directory;
-use crate::error::StartError;
+use crate::error::HostStartError;
 use crate::health::expose;
+use crate::limits::ClientLimits;
 use crate::machine::{MemoryShard, Shard};
-use crate::net::{Network, ShardFront, Tls};
+use crate::net::{Connector, Network, ShardFront};
 use crate::protocol::{Request, Response, check_name};
 use crate::range::Range;
-use crate::role::Role;
 use crate::router::{Router, RouterStart};
-use crate::runtime::{Runtime, Scratch, ScratchFile};
+use crate::runtime::{Runtime, blocking};
+use crate::scratch::DiskScratch;
 
-/// The file in the data directory that holds a recent copy of the directory.
+/// The file in the data directory that holds a recent copy of the shard directory.
 const SAVED_DIRECTORY: &str = "routes";
 
 /// One server of a sharded service. Dropping it stops it, and blocks until its files are closed.
-pub struct Host<S: Shard> {
+pub struct ShardHost<S: Shard> {
     /// Comes first, so that the agent ends before the node.
     tasks: JoinSet<()>,
     server: Server,
@@ -49,62 +46,63 @@ pub struct Host<S: Shard> {
     client: Client<S>,
 }
 
-/// The settings of a [`Host`].
+/// The settings of a [`ShardHost`].
 #[derive(Debug)]
 #[must_use = "call `start`"]
-pub struct HostBuilder {
+pub struct ShardHostBuilder {
     peers: ConfigBuilder,
     address: String,
     listener: Option<TcpListener>,
     zone: String,
-    settings: Settings,
-    limits: Limits,
-    tls: Option<(KeyPair, Tls)>,
+    settings: ShardSettings,
+    limits: ClientLimits,
+    pub(crate) tls: Option<Box<dyn HostTls>>,
 }
 
-impl HostBuilder {
+/// The certificates of a host. Only the feature `tls` provides them.
+pub(crate) trait HostTls: std::fmt::Debug + Send + Sync {
+    /// Reads the files, which blocks, and returns what secures the port for clients.
+    fn security(&self) -> Result<Security, HostStartError>;
+
+    /// What secures this host's connections to the ports of the others.
+    fn connector(&self) -> Arc<dyn Connector>;
+}
+
+impl ShardHostBuilder {
     /// `peers` has the host's ID, its data directory and its peers. `address` is the `host:port` at
     /// which clients and the other hosts reach it with requests.
-    pub fn new(peers: ConfigBuilder, address: impl Into<String>) -> HostBuilder {
-        HostBuilder {
+    pub fn new(peers: ConfigBuilder, address: impl Into<String>) -> ShardHostBuilder {
+        ShardHostBuilder {
             peers,
             address: address.into(),
             listener: None,
             zone: String::new(),
-            settings: Settings::default(),
-            limits: Limits::default(),
+            settings: ShardSettings::default(),
+            limits: ClientLimits::default(),
             tls: None,
         }
     }
 
     /// Names the hosts that may fail together with this one, such as a rack or a data centre. The
     /// replicas of a range go to as many zones as possible. By default all hosts share one.
-    pub fn zone(self, zone: impl Into<String>) -> HostBuilder {
-        HostBuilder { zone: zone.into(), ..self }
+    pub fn zone(self, zone: impl Into<String>) -> ShardHostBuilder {
+        ShardHostBuilder { zone: zone.into(), ..self }
     }
 
     /// Sets how shards are placed and split.
-    pub fn settings(self, settings: Settings) -> HostBuilder {
-        HostBuilder { settings, ..self }
+    pub fn settings(self, settings: ShardSettings) -> ShardHostBuilder {
+        ShardHostBuilder { settings, ..self }
     }
 
     /// Sets what all clients may use together. By default that is a quarter of the memory.
-    pub fn limits(self, limits: Limits) -> HostBuilder {
-        HostBuilder { limits, ..self }
+    pub fn limits(self, limits: ClientLimits) -> ShardHostBuilder {
+        ShardHostBuilder { limits, ..self }
     }
 
     /// Accepts clients on this socket, such as one on `0.0.0.0`. By default the host binds its
     /// address.
-    pub fn listener(self, listener: TcpListener) -> HostBuilder {
-        HostBuilder { listener: Some(listener), ..self }
-    }
-
-    /// Serves clients with the certificate `server`, and admits only those with a certificate from
-    /// the authorities of `client`. The host is itself that client when it calls another host, so
-    /// that certificate must have the role [`Role::Host`].
-    /// [`ConfigBuilder::tls`] secures the connections between peers.
-    pub fn tls(self, server: KeyPair, client: Tls) -> HostBuilder {
-        HostBuilder { tls: Some((server, client)), ..self }
+    pub fn listener(self, listener: TcpListener) -> ShardHostBuilder {
+        ShardHostBuilder { listener: Some(listener), ..self }
     }
 
     /// Starts a host whose shards are in memory. `machine` returns the empty state. The same call
@@ -116,16 +114,16 @@ impl HostBuilder {
     pub async fn start<S: MemoryShard>(
         self,
         machine: impl Fn() -> S + Send + Sync + 'static,
-    ) -> Result<Host<S>, StartError> {
+    ) -> Result<ShardHost<S>, HostStartError> {
         self.start_with(move |_| Range::in_memory(machine(), S::PLACEMENT)).await
     }
 
-    /// As [`HostBuilder::start`], for shards on disk. `open` is what [`Durable::new`] takes, and
-    /// receives a directory for each replica.
+    /// As [`ShardHostBuilder::start`], for shards on disk. `open` is what [`Durable::new`] takes,
+    /// and receives a directory for each replica.
     pub async fn start_durable<S: Shard + DurableStateMachine>(
         self,
         open: impl Fn(&Path) -> Result<S, StorageError> + Clone + Send + Sync + 'static,
-    ) -> Result<Host<S>, StartError> {
+    ) -> Result<ShardHost<S>, HostStartError> {
         let open = move |folder: &Path| Range::durable(open(folder)?);
         self.start_with(move |folder| Durable::new(folder, open.clone())).await
     }
@@ -133,22 +131,26 @@ impl HostBuilder {
     async fn start_with<S: Shard, I: IntoReplica<Machine = Range<S>>>(
         self,
         open: impl Fn(&Path) -> I + Send + Sync + 'static,
-    ) -> Result<Host<S>, StartError> {
+    ) -> Result<ShardHost<S>, HostStartError> {
         self.check()?;
-        let HostBuilder { peers, address, listener, zone, settings, limits, tls } = self;
-        let security = tls.as_ref().map_or(Ok(Security::Plain), security)?;
-        let listener =
-            listener.map_or_else(|| TcpListener::bind(&address), Ok).map_err(|error| {
-                io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"))
-            })?;
-        listener.set_nonblocking(true)?;
-        let (mut folder, mut is_forced) = (PathBuf::new(), false);
+        let ShardHostBuilder { peers, address, listener, zone, settings, limits, tls } = self;
+        let connector = tls.as_ref().map(|tls| tls.connector());
+        let opening = {
+            let address = address.clone();
+            blocking(move || Port::open(&address, listener, tls.as_deref(), limits))
+        };
+        let Port { listener, security, limits } = opening.await??;
+
+        // Start the node, whose root group holds the shard directory.
+        let mut data_directory = PathBuf::new();
+        let mut is_forced = false;
         let peers = peers.advanced(|raw| {
-            (folder, is_forced) = (raw.log_directory.join(".."), raw.force_new_cluster);
+            (data_directory, is_forced) = (raw.log_directory.join(".."), raw.force_new_cluster);
         });
         if is_forced {
-            let reason = "with `force_new_cluster`, the directory could forget shards and remove \
-                          them; start all remaining hosts without it, and call `force_ranges`";
+            let reason = "with `force_new_cluster`, the shard directory could forget shards and \
+                          remove them; start all remaining hosts without it, and call \
+                          `force_ranges`";
             return Err(ConfigError::Invalid(reason.to_owned()).into());
         }
         // The balancer places leaders by their load, and the library would even out their number.
@@ -156,35 +158,40 @@ impl HostBuilder {
         let (node, groups) =
             Node::start_with_groups(config, Directory::default(), move |_, folder| open(folder))
                 .await?;
-        let path = folder.join(SAVED_DIRECTORY);
-        let saved = std::fs::read(&path).and_then(|bytes| decode_value(&bytes)).ok();
-        let saved =
-            saved.filter(|(digest, copy): &(u64, Directory)| *digest == jangada::digest(copy));
+
+        // The router begins with the routes that the last run has saved.
+        let path = data_directory.join(SAVED_DIRECTORY);
+        let reading = {
+            let path = path.clone();
+            blocking(move || read_saved(&path))
+        };
+        let saved = reading.await?;
         let forwards =
             Limiter::new(&Limits { memory_bytes: limits.memory_bytes / 2, ..limits.clone() });
-        let tls = tls.map(|(_, client)| client);
         let router = Router::new(RouterStart {
             root: node.handle().clone(),
             groups,
-            runtime: Arc::new(Network::new(tls.clone(), Some(forwards.local_share()))),
+            runtime: Arc::new(Network::new(connector.clone(), Some(forwards.local_share()))),
             settings,
             address: address.clone(),
             zone,
-            scratch: Arc::new(Folder(folder)),
+            scratch: Arc::new(DiskScratch(data_directory)),
             random: getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?,
-            saved: Arc::new(saved.unwrap_or_default().1),
+            saved: Arc::new(saved),
         });
+
         let limiter = Limiter::new(&limits);
         let shutdown = ShutdownSignal::default();
         let front = ShardFront {
             router: router.clone(),
             limiter: limiter.clone(),
             forwards,
-            tls,
+            tls: connector,
             shutdown,
         };
         let mut server = Server::new(tokio::runtime::Handle::current());
         server.listen(front, listener.into(), security)?;
+
         let mut tasks = JoinSet::new();
         let guard = StopOnDrop(node.handle().clone());
         let agent = run_agent(router.clone());
@@ -193,9 +200,10 @@ impl HostBuilder {
             drop(guard);
         });
         tasks.spawn(keep_saving(router.clone(), path));
+
         tracing::info!(address, "serving the clients of the shards");
         let client = Client::on(Arc::new(InProcess(router.clone())), [address]);
-        Ok(Host { tasks, server, node, router, limiter, client })
+        Ok(ShardHost { tasks, server, node, router, limiter, client })
     }
 
     fn check(&self) -> Result<(), ConfigError> {
@@ -215,7 +223,7 @@ impl HostBuilder {
     }
 }
 
-impl<S: Shard> Host<S> {
+impl<S: Shard> ShardHost<S> {
     /// The host's ID.
     #[must_use]
     pub fn id(&self) -> NodeId {
@@ -223,8 +231,8 @@ impl<S: Shard> Host<S> {
     }
 
     /// A client for this process, such as for an HTTP interface. It calls this host without a
-    /// connection, and so outside the host's [limits](HostBuilder::limits). It may do all that an
-    /// [operator](Role::Operator) may.
+    /// connection, and so outside the host's [limits](ShardHostBuilder::limits). It may do all
+    /// that an [operator](crate::AccessRole::Operator) may.
     #[must_use]
     pub fn client(&self) -> Client<S> {
         self.client.clone()
@@ -257,7 +265,8 @@ impl<S: Shard> Host<S> {
         text
     }
 
-    /// Resolves once the host has stopped by itself, for example after its removal, and says why.
+    /// Resolves once the host has stopped without a call of `stop`, for example after its removal,
+    /// and says why.
     pub async fn stopped(&self) -> NodeExit {
         self.node.stopped().await
     }
@@ -265,7 +274,7 @@ impl<S: Shard> Host<S> {
     /// Stops the host. Resolves once its port and its files are closed.
     ///
     /// # Errors
-    /// If the host had stopped by itself, for another reason than its removal.
+    /// If the host had stopped already, for another reason than its removal.
     pub async fn stop(mut self) -> Result<(), NodeExit> {
         drop(self.server.stop().await);
         let stopped = self.node.stop().await;
@@ -275,7 +284,7 @@ impl<S: Shard> Host<S> {
 }
 
 #[cfg(test)]
-impl<S: Shard> Host<S> {
+impl<S: Shard> ShardHost<S> {
     pub(crate) fn router(&self) -> &Arc<Router<S>> {
         &self.router
     }
@@ -285,9 +294,9 @@ impl<S: Shard> Host<S> {
     }
 }
 
-impl<S: Shard> std::fmt::Debug for Host<S> {
+impl<S: Shard> std::fmt::Debug for ShardHost<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Host").field("id", &self.id()).finish_non_exhaustive()
+        f.debug_struct("ShardHost").field("id", &self.id()).finish_non_exhaustive()
     }
 }
 
@@ -300,31 +309,47 @@ impl Drop for StopOnDrop {
     }
 }
 
-fn security((server, client): &(KeyPair, Tls)) -> Result<Security, StartError> {
-    // The other hosts would refuse this host's surveys and whatever it forwards.
-    let name = client.own.common_name()?;
-    if Role::of(Some(&name)) != Role::Host {
-        return Err(StartError::Config(ConfigError::Invalid(format!(
-            "the host's client certificate {} has the common name {name:?}; use one whose name \
-             begins with {:?}",
-            client.own.certificate.display(),
-            Role::Host.prefix()
-        ))));
-    }
+/// A host's port for clients, before it accepts any.
+struct Port {
+    listener: TcpListener,
+    security: Security,
+    limits: Limits,
+}
 
-    let acceptor = Acceptor::open(AcceptorSettings {
-        own: server.clone(),
-        trusted: Some(client.trusted.clone()),
-        admits_anonymous: false,
-        passwords: Passwords::default(),
-        revoked: None,
-        common_names: Vec::new(),
-        host_names: Vec::new(),
-        check_origin: false,
-        protocol: Protocol::default(),
-        alpn_protocols: Vec::new(),
-    })?;
-    Ok(Security::Tls(Arc::new(Handshakes::start(acceptor, PeerSecurity::HANDSHAKES_MAX)?)))
+impl Port {
+    /// Loads the certificates, binds the address unless there is a `listener`, and finds out what
+    /// the machine allows. All of that blocks.
+    fn open(
+        address: &str,
+        listener: Option<TcpListener>,
+        tls: Option<&dyn HostTls>,
+        limits: ClientLimits,
+    ) -> Result<Port, HostStartError> {
+        let security = match tls {
+            Some(tls) => tls.security()?,
+            None => Security::Plain,
+        };
+
+        let listener = match listener {
+            Some(listener) => listener,
+            None => TcpListener::bind(address).map_err(|error| {
+                io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"))
+            })?,
+        };
+        listener.set_nonblocking(true)?;
+
+        Ok(Port { listener, security, limits: limits.on_this_machine() })
+    }
+}
+
+/// Reads the copy of the shard directory that [`keep_saving`] has written. This blocks. A missing
+/// or damaged copy counts as an empty one.
+fn read_saved(path: &Path) -> Directory {
+    let saved = std::fs::read(path).and_then(|bytes| decode_value::<(u64, Directory)>(&bytes));
+    match saved {
+        Ok((digest, copy)) if digest == jangada::digest(&copy) => copy,
+        _ => Directory::default(),
+    }
 }
 
 /// Saves the router's copy of the directory whenever a route in it has changed. The copy is only a
@@ -346,21 +371,8 @@ async fn keep_saving<S: Shard>(router: Arc<Router<S>>, path: PathBuf) {
         });
         match saving.await.unwrap_or_else(|error| Err(error.into())) {
             Ok(copy) => saved = copy,
-            Err(error) => tracing::debug!(%error, "cannot save the copy of the directory"),
+            Err(error) => tracing::debug!(%error, "cannot save the copy of the shard directory"),
         }
-    }
-}
-
-/// Keeps backups in this folder, and works on them on tokio's blocking threads.
-struct Folder(PathBuf);
-
-impl Scratch for Folder {
-    fn create(&self) -> io::Result<Box<dyn ScratchFile>> {
-        Ok(Box::new(tempfile::tempfile_in(&self.0)?))
-    }
-
-    fn run(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        tokio::task::spawn_blocking(work).map(drop).boxed()
     }
 }
 

@@ -4,11 +4,12 @@
 //! *ranges* of its keys. Each range is a Raft group, whose *replicas* are on some of the *hosts*.
 //!
 //! - Implement [`Shard`] for your state machine, and [`Splittable`] if a shard may outgrow a host.
-//! - Start a [`Host`] in each server process. The hosts place, split and repair the ranges.
+//! - Start a [`ShardHost`] in each server process. The hosts place, split and repair the ranges.
 //! - A [`Client`] creates shards, proposes, queries, writes backups and manages the hosts.
-//! - Test with a [`LocalCluster`], and under faults with the crate `jangada-sim-sharded`.
+//! - Test with a [`LocalShardCluster`], and under faults with the crate `jangada-sim-sharded`.
 //!
-//! Hosts and clients need a tokio runtime. No command spans ranges, and ranges never merge.
+//! The *shard directory* lists all shards, and is itself replicated. No command spans ranges, and
+//! ranges never merge. Hosts and clients need a tokio runtime, and TLS needs the feature `tls`.
 
 mod adoption;
 mod agent;
@@ -23,6 +24,7 @@ pub mod fuzz;
 mod health;
 mod host;
 mod key;
+mod limits;
 mod local;
 mod machine;
 mod net;
@@ -32,25 +34,34 @@ mod recovery;
 mod role;
 mod router;
 mod runtime;
+mod scratch;
+#[cfg(feature = "tls")]
+mod tls;
 mod transfers;
 
-pub use balancer::Settings;
+pub use balancer::ShardSettings;
 pub use client::Client;
-pub use error::{Error, StartError};
+pub use error::{Error, HostStartError};
 pub use health::{Health, HostHealth, RangeHealth, ReplicaHealth, ShardHealth};
-pub use host::{Host, HostBuilder};
-pub use jangada_listen::Limits;
-pub use jangada_tls::{KeyPair, PeerSecurity, TlsError};
+pub use host::{ShardHost, ShardHostBuilder};
 pub use key::{KEY_BYTES_MAX, Key, Span};
-pub use local::LocalCluster;
-pub use machine::{Layout, MemoryShard, QueryContext, Ranges, Shard, Splittable, Whole};
-pub use net::Tls;
+pub use limits::ClientLimits;
+pub use local::LocalShardCluster;
+pub use machine::{
+    KeyRanges, MemoryShard, QueryContext, Shard, ShardLayout, SingleRange, Splittable,
+};
 pub use protocol::{NAME_BYTES_MAX, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX};
 pub use recovery::LostKeys;
-pub use role::Role;
+pub use role::AccessRole;
+#[cfg(feature = "tls")]
+pub use {
+    jangada_tls::{KeyPair, PeerSecurity, TlsError},
+    tls::ClientTls,
+};
 
-/// The parts of a host that use no clock, thread or socket, for the simulator. They may change with
-/// each release.
+/// **Unstable:** the parts of a host that use no clock, thread or socket, for the simulator.
+///
+/// Applications need none of them, and they may change with each release.
 pub mod driver {
     pub use crate::agent::run_agent;
     pub use crate::balancer::{place_votes, plan};

@@ -11,76 +11,86 @@ use futures_util::future::BoxFuture;
 use jangada::{Config, DurableStateMachine, NodeId, StorageError};
 use tempfile::TempDir;
 
-use crate::balancer::Settings;
+use crate::balancer::ShardSettings;
 use crate::client::Client;
-use crate::error::{Error, StartError};
+use crate::error::{Error, HostStartError};
 use crate::health::Health;
-use crate::host::{Host, HostBuilder};
+use crate::host::{ShardHost, ShardHostBuilder};
 use crate::machine::{MemoryShard, Shard};
+use crate::runtime::blocking;
 
-/// How long [`LocalCluster::until`] waits. It is ample on a busy machine.
+/// How long [`LocalShardCluster::until`] waits. It is ample on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 /// The first segments of the logs are this small, so that a test writes little to the disk.
 const SNAPSHOT_AFTER_BYTES: u64 = 1 << 20;
 
-type Start<S> =
-    Box<dyn Fn(HostBuilder) -> BoxFuture<'static, Result<Host<S>, StartError>> + Send + Sync>;
+type Start<S> = Box<
+    dyn Fn(ShardHostBuilder) -> BoxFuture<'static, Result<ShardHost<S>, HostStartError>>
+        + Send
+        + Sync,
+>;
 
 /// Real hosts within this process, on free ports of the loopback interface and in a temporary
 /// directory, for tests. Dropping the cluster stops the hosts and removes their files.
-pub struct LocalCluster<S: Shard> {
-    running: BTreeMap<NodeId, Host<S>>,
+pub struct LocalShardCluster<S: Shard> {
+    running: BTreeMap<NodeId, ShardHost<S>>,
     /// Each host's sockets for peers and for clients. They stay bound while it is stopped, so that
     /// no other test takes its ports.
     sockets: BTreeMap<NodeId, [TcpListener; 2]>,
-    founders: u64,
-    settings: Settings,
+    /// The hosts 1 to this number are the initial members, and all others have joined.
+    initial_hosts: u64,
+    settings: ShardSettings,
     start: Start<S>,
     folder: TempDir,
 }
 
-impl Settings {
+impl ShardSettings {
     /// Rounds of 100 ms, so that a test sees splits, moves and repairs within seconds.
     #[must_use]
-    pub fn for_tests() -> Settings {
+    pub fn for_tests() -> ShardSettings {
         let round = Duration::from_millis(100);
-        Settings { round, down_after_rounds: 30, pause_rounds: 4, ..Settings::default() }
+        ShardSettings { round, down_after_rounds: 30, pause_rounds: 4, ..ShardSettings::default() }
     }
 }
 
-impl<S: Shard> LocalCluster<S> {
-    /// Starts the hosts 1 to `size`, as [`HostBuilder::start`] does.
+impl<S: Shard> LocalShardCluster<S> {
+    /// Starts the hosts 1 to `size`, as [`ShardHostBuilder::start`] does.
     pub async fn start(
         size: u64,
-        settings: Settings,
+        settings: ShardSettings,
         machine: impl Fn() -> S + Clone + Send + Sync + 'static,
-    ) -> Result<LocalCluster<S>, StartError>
+    ) -> Result<LocalShardCluster<S>, HostStartError>
     where
         S: MemoryShard,
     {
-        let start = move |host: HostBuilder| host.start(machine.clone()).boxed();
-        LocalCluster::found(size, settings, Box::new(start)).await
+        let start = move |host: ShardHostBuilder| host.start(machine.clone()).boxed();
+        LocalShardCluster::bootstrap(size, settings, Box::new(start)).await
     }
 
-    /// Starts the hosts 1 to `size`, as [`HostBuilder::start_durable`] does.
+    /// Starts the hosts 1 to `size`, as [`ShardHostBuilder::start_durable`] does.
     pub async fn start_durable(
         size: u64,
-        settings: Settings,
+        settings: ShardSettings,
         open: impl Fn(&Path) -> Result<S, StorageError> + Clone + Send + Sync + 'static,
-    ) -> Result<LocalCluster<S>, StartError>
+    ) -> Result<LocalShardCluster<S>, HostStartError>
     where
         S: DurableStateMachine,
     {
-        let start = move |host: HostBuilder| host.start_durable(open.clone()).boxed();
-        LocalCluster::found(size, settings, Box::new(start)).await
+        let start = move |host: ShardHostBuilder| host.start_durable(open.clone()).boxed();
+        LocalShardCluster::bootstrap(size, settings, Box::new(start)).await
     }
 
-    async fn found(founders: u64, settings: Settings, start: Start<S>) -> Result<Self, StartError> {
+    async fn bootstrap(
+        initial_hosts: u64,
+        settings: ShardSettings,
+        start: Start<S>,
+    ) -> Result<Self, HostStartError> {
         let (running, sockets) = Default::default();
-        let folder = tempfile::tempdir()?;
-        let mut cluster = LocalCluster { running, sockets, founders, settings, start, folder };
-        for id in (0..founders).map(|_| cluster.bind()).collect::<io::Result<Vec<_>>>()? {
+        let folder = blocking(tempfile::tempdir).await??;
+        let mut cluster =
+            LocalShardCluster { running, sockets, initial_hosts, settings, start, folder };
+        for id in (0..initial_hosts).map(|_| cluster.bind()).collect::<io::Result<Vec<_>>>()? {
             cluster.start_host(id).await?;
         }
         Ok(cluster)
@@ -101,7 +111,7 @@ impl<S: Shard> LocalCluster<S> {
         address_of(&self.sockets[&id][1])
     }
 
-    /// The folder with a host's files.
+    /// The directory with a host's files.
     #[must_use]
     pub fn data_directory(&self, id: NodeId) -> PathBuf {
         self.folder.path().join(id.to_string())
@@ -109,7 +119,7 @@ impl<S: Shard> LocalCluster<S> {
 
     /// A host, if it runs.
     #[must_use]
-    pub fn host(&self, id: NodeId) -> Option<&Host<S>> {
+    pub fn host(&self, id: NodeId) -> Option<&ShardHost<S>> {
         self.running.get(&id)
     }
 
@@ -124,19 +134,20 @@ impl<S: Shard> LocalCluster<S> {
     ///
     /// # Panics
     /// If the cluster has never had this host.
-    pub async fn start_host(&mut self, id: NodeId) -> Result<(), StartError> {
+    pub async fn start_host(&mut self, id: NodeId) -> Result<(), HostStartError> {
         let [for_peers, for_clients] = &self.sockets[&id];
         let all = self.sockets.iter().map(|(id, [socket, _])| (*id, address_of(socket)));
         let peers = Config::builder(id, self.data_directory(id))
             .listener(for_peers.try_clone()?)
             .snapshot_after_bytes(SNAPSHOT_AFTER_BYTES);
-        let peers = match id.0 <= self.founders {
-            true => peers.members(all.take(self.founders as usize)),
+        let peers = match id.0 <= self.initial_hosts {
+            true => peers.members(all.take(self.initial_hosts as usize)),
             false => {
                 all.fold(peers.address(address_of(for_peers)), |peers, (_, at)| peers.join(at))
             }
         };
-        let host = HostBuilder::new(peers, self.address(id)).listener(for_clients.try_clone()?);
+        let host =
+            ShardHostBuilder::new(peers, self.address(id)).listener(for_clients.try_clone()?);
         self.running.insert(id, (self.start)(host.settings(self.settings)).await?);
         Ok(())
     }
@@ -178,9 +189,9 @@ fn address_of(socket: &TcpListener) -> String {
     socket.local_addr().expect("the socket is bound").to_string()
 }
 
-impl<S: Shard> std::fmt::Debug for LocalCluster<S> {
+impl<S: Shard> std::fmt::Debug for LocalShardCluster<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LocalCluster")
+        f.debug_struct("LocalShardCluster")
             .field("running", &self.running.keys())
             .finish_non_exhaustive()
     }

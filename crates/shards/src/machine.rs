@@ -11,9 +11,9 @@ use crate::key::{Key, Span};
 /// A [`StateMachine`] or a
 /// [`DurableStateMachine`](jangada::DurableStateMachine) that clients in other processes can query.
 pub trait Shard: Replicated + Sized {
-    /// [`Whole`], or [`Ranges`] for a state machine that is [`Splittable`]. A service can go from
-    /// the first to the second while all its hosts and clients are stopped, but never back.
-    type Layout: Layout<Self>;
+    /// [`SingleRange`], or [`KeyRanges`] for a state machine that is [`Splittable`]. A service can
+    /// go from the first to the second while all its hosts and clients are stopped, but never back.
+    type Layout: ShardLayout<Self>;
 
     /// A question about the state. It is encoded as commands are.
     type Query: Serialize + DeserializeOwned + Send + 'static;
@@ -77,7 +77,7 @@ impl<S> MemoryShard for S where
 /// own key, so give data that changes together the same key.
 ///
 /// The crate checks the borders: the state machine sees no command or query for another range.
-pub trait Splittable: Shard<Layout = Ranges> {
+pub trait Splittable: Shard<Layout = KeyRanges> {
     /// The key of a command, of at most [`KEY_BYTES_MAX`](crate::KEY_BYTES_MAX). Return `None` for
     /// the command of [`Splittable::keep`], so that clients cannot propose it.
     fn command_key(command: &Self::Command) -> Option<Key>;
@@ -99,16 +99,18 @@ pub trait Splittable: Shard<Layout = Ranges> {
 
 /// The layout of a shard that is never split.
 #[derive(Debug)]
-pub enum Whole {}
+pub enum SingleRange {}
 
 /// The layout of a shard that is split into ranges as it grows.
 #[derive(Debug)]
-pub enum Ranges {}
+pub enum KeyRanges {}
 
-/// [`Whole`] or [`Ranges`]. The methods are those of [`Splittable`], and their defaults treat a
-/// shard as a single key.
-#[diagnostic::on_unimplemented(note = "use `Whole`, or `Ranges` and implement `Splittable`")]
-pub trait Layout<S: Shard> {
+/// [`SingleRange`] or [`KeyRanges`]. The methods are those of [`Splittable`], and their defaults
+/// treat a shard as a single key.
+#[diagnostic::on_unimplemented(
+    note = "use `SingleRange`, or `KeyRanges` and implement `Splittable`"
+)]
+pub trait ShardLayout<S: Shard> {
     /// See [`Splittable::command_key`].
     fn command_key(_command: &S::Command) -> Option<Key> {
         Some(Key::default())
@@ -135,9 +137,9 @@ pub trait Layout<S: Shard> {
     }
 }
 
-impl<S: Shard> Layout<S> for Whole {}
+impl<S: Shard> ShardLayout<S> for SingleRange {}
 
-impl<S: Splittable> Layout<S> for Ranges {
+impl<S: Splittable> ShardLayout<S> for KeyRanges {
     fn command_key(command: &S::Command) -> Option<Key> {
         S::command_key(command)
     }

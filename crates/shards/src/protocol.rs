@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::directory::Outcome;
 use crate::error::Error;
 use crate::key::{BytesVisitor, KEY_BYTES_MAX, Key, Span};
-use crate::machine::{Layout, Shard};
+use crate::machine::{Shard, ShardLayout};
 use crate::range::{Header, ShardId};
 use crate::recovery::{DirectoryForce, Step};
 
@@ -56,7 +56,7 @@ pub(crate) enum Call {
     List,
     Reserve(String),
     Renew(ShardId),
-    /// Founds a range of a shard that is being created.
+    /// Bootstraps a range of a shard that is being created.
     Found(ShardId, Contents),
     /// Lets a range serve, if the directory lists it.
     Publish(GroupId),

@@ -24,7 +24,7 @@ use jangada::{
 use serde::{Deserialize, Serialize};
 
 use crate::key::{Key, Span};
-use crate::machine::{Layout, MemoryShard, Shard};
+use crate::machine::{MemoryShard, Shard, ShardLayout};
 
 /// Identifies a shard. If a name is used again after a deletion, the new shard has a higher ID.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -303,7 +303,7 @@ pub(crate) fn write_prefixed(value: &impl Serialize, output: &mut dyn io::Write)
     output.write_all(&bytes)
 }
 
-pub(crate) fn read_prefixed<T: serde::de::DeserializeOwned>(input: &mut dyn Read) -> io::Result<T> {
+fn read_prefixed<T: serde::de::DeserializeOwned>(input: &mut dyn Read) -> io::Result<T> {
     let mut length = [0; 2];
     input.read_exact(&mut length)?;
     let mut bytes = vec![0; u16::from_le_bytes(length).into()];

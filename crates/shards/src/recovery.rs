@@ -477,8 +477,7 @@ fn host_to_force(replicas: &[&Replica]) -> Option<NodeId> {
     // A replica that does not run may be the most complete one, so the choice waits for it.
     let mut logs = Vec::new();
     for replica in replicas {
-        let Some(log) = &replica.log else { return None };
-        logs.push(log);
+        logs.push(replica.log.as_ref()?);
     }
 
     // An election loses nothing, but a forced recovery may.

@@ -49,3 +49,11 @@ pub(crate) async fn within<T>(
         Either::Right(_) => None,
     }
 }
+
+/// Runs `work` on one of tokio's blocking threads, which a simulation does not have. Fails if the
+/// work panics, or if the runtime shuts down first.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    Ok(tokio::task::spawn_blocking(work).await?)
+}

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jangada::{Context, StateMachine};
-use jangada_shards::{Key, QueryContext, Ranges, Shard, Span, Splittable};
+use jangada_shards::{Key, KeyRanges, QueryContext, Shard, Span, Splittable};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ impl StateMachine for Counters {
 }
 
 impl Shard for Counters {
-    type Layout = Ranges;
+    type Layout = KeyRanges;
     type Query = String;
     type Answer = u64;
 

@@ -5,7 +5,9 @@ use std::io::Cursor;
 use std::time::{Duration, SystemTime};
 
 use jangada::{CommandId, Context, FencingToken, StateMachine};
-use jangada_shards::{Client, Error, LocalCluster, QueryContext, Settings, Shard, Whole};
+use jangada_shards::{
+    Client, Error, LocalShardCluster, QueryContext, Shard, ShardSettings, SingleRange,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::Failure;
@@ -40,7 +42,7 @@ impl StateMachine for Jobs {
 }
 
 impl Shard for Jobs {
-    type Layout = Whole;
+    type Layout = SingleRange;
     type Query = ();
     /// When the next job is due.
     type Answer = Option<SystemTime>;
@@ -66,7 +68,7 @@ async fn next_job(client: &Client<Jobs>) -> Result<(CommandId, FencingToken), Er
 
 #[tokio::test]
 async fn tokens_rise_and_ids_differ_across_two_restores_of_one_backup() -> Result<(), Failure> {
-    let cluster = LocalCluster::start(3, Settings::for_tests(), Jobs::default).await?;
+    let cluster = LocalShardCluster::start(3, ShardSettings::for_tests(), Jobs::default).await?;
     let client = cluster.client().with_timeout(Duration::from_secs(300));
     client.create("jobs").await?;
     let mut backup = Cursor::new(Vec::new());

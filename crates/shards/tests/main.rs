@@ -8,7 +8,7 @@ use std::io::Cursor;
 use std::time::{Duration, Instant};
 
 use jangada::NodeId;
-use jangada_shards::{Client, Error, Health, LocalCluster, Settings, Span};
+use jangada_shards::{Client, Error, Health, LocalShardCluster, ShardSettings, Span};
 
 use counters::{Command, Counters};
 
@@ -16,8 +16,8 @@ type Failure = Box<dyn std::error::Error>;
 
 #[tokio::test]
 async fn counters_outlast_splits_and_the_loss_of_a_host() -> Result<(), Failure> {
-    let settings = Settings { range_bytes_max: 1000, ..Settings::for_tests() };
-    let mut cluster = LocalCluster::start(3, settings, Counters::default).await?;
+    let settings = ShardSettings::for_tests().with_range_bytes_max(1000);
+    let mut cluster = LocalShardCluster::start(3, settings, Counters::default).await?;
     let client = cluster.client();
     client.create("views").await?;
     for page in 0..30 {
@@ -45,7 +45,8 @@ fn assert_invalid<T: std::fmt::Debug>(result: Result<T, Error>, text: &str) {
 #[tokio::test]
 async fn creation_and_deletion_are_safe_to_repeat_and_old_routes_follow_the_name()
 -> Result<(), Failure> {
-    let cluster = LocalCluster::start(3, Settings::for_tests(), Counters::default).await?;
+    let cluster =
+        LocalShardCluster::start(3, ShardSettings::for_tests(), Counters::default).await?;
     let (client, other) = (cluster.client(), cluster.host(NodeId(2)).ok_or("it runs")?.client());
     assert_eq!(client.propose("a", add("x", 1)).await, Err(Error::NotFound("a".into())));
     assert!(client.create_with("a", add("x", 5)).await?);
@@ -67,8 +68,8 @@ async fn creation_and_deletion_are_safe_to_repeat_and_old_routes_follow_the_name
 #[tokio::test]
 async fn a_backup_amid_splits_is_restored_by_name_and_a_damaged_one_is_refused()
 -> Result<(), Failure> {
-    let settings = Settings { range_bytes_max: 1000, ..Settings::for_tests() };
-    let cluster = LocalCluster::start(4, settings, Counters::default).await?;
+    let settings = ShardSettings::for_tests().with_range_bytes_max(1000);
+    let cluster = LocalShardCluster::start(4, settings, Counters::default).await?;
     let client = cluster.client();
     client.create("a").await?;
     for number in 0..40 {
@@ -102,8 +103,9 @@ async fn a_backup_amid_splits_is_restored_by_name_and_a_damaged_one_is_refused()
 }
 
 #[tokio::test]
-async fn a_running_and_a_dead_founder_are_replaced_with_their_votes() -> Result<(), Failure> {
-    let mut cluster = LocalCluster::start(3, Settings::for_tests(), Counters::default).await?;
+async fn a_running_and_a_dead_initial_host_are_replaced_with_their_votes() -> Result<(), Failure> {
+    let mut cluster =
+        LocalShardCluster::start(3, ShardSettings::for_tests(), Counters::default).await?;
     let client = cluster.client().with_timeout(Duration::from_secs(300));
     for name in ["a", "b", "c", "d"] {
         client.create_with(name, add("x", 1)).await?;
@@ -128,7 +130,8 @@ async fn a_running_and_a_dead_founder_are_replaced_with_their_votes() -> Result<
 #[tokio::test]
 async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_brings_the_cluster_back()
 -> Result<(), Failure> {
-    let mut cluster = LocalCluster::start(3, Settings::for_tests(), Counters::default).await?;
+    let mut cluster =
+        LocalShardCluster::start(3, ShardSettings::for_tests(), Counters::default).await?;
     let (last, client) = (NodeId(3), cluster.client());
     client.create_with("acme", add("x", 1)).await?;
     cluster.until(|health| is_tidy(health) && health.ranges().any(|own| own.lag() == 0)).await;
@@ -146,7 +149,9 @@ async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_brings_the_clust
     cluster.start_host(last).await?;
     let client = Client::<Counters>::new([cluster.address(last)]);
     let problems = client.health().await?.problems.join("\n");
-    for problem in ["the directory has no leader", "host 4 does not", "of \"acme\" has no leader"] {
+    for problem in
+        ["the shard directory has no leader", "host 4 does not", "of \"acme\" has no leader"]
+    {
         assert!(problems.contains(problem), "{problems}");
     }
     let is_missing = |error: &Error| matches!(error, Error::HostMissing(NodeId(4), _));
@@ -155,7 +160,7 @@ async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_brings_the_clust
     assert_eq!(client.force_ranges(&[1, 2, 4].map(NodeId)).await?, []);
     assert_eq!(client.propose("acme", add("x", 1)).await?, 2);
     let problems = client.health().await?.problems.join("\n");
-    assert!(problems.contains("one more host would stop the directory"), "{problems}");
+    assert!(problems.contains("one more host would stop the shard directory"), "{problems}");
 
     // The cluster has given up the ID 4 with the lost hosts.
     assert!(cluster.add_host().await.is_err());

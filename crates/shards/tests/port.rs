@@ -9,8 +9,8 @@ use futures_util::future::try_join_all;
 use futures_util::{SinkExt, StreamExt};
 use jangada::{Config, Context, Index, NodeId, StateMachine};
 use jangada_shards::{
-    Client, Error, HostBuilder, KeyPair, Limits, LocalCluster, QueryContext, REQUEST_BYTES_MAX,
-    Settings, Shard, Tls, TlsError, Whole,
+    Client, ClientLimits, ClientTls, Error, KeyPair, LocalShardCluster, QueryContext,
+    REQUEST_BYTES_MAX, Shard, ShardHostBuilder, ShardSettings, SingleRange, TlsError,
 };
 use jangada_tls::Authorities;
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ impl StateMachine for Text {
 }
 
 impl Shard for Text {
-    type Layout = Whole;
+    type Layout = SingleRange;
     type Query = usize;
     type Answer = String;
 
@@ -45,38 +45,40 @@ impl Shard for Text {
     }
 }
 
-fn pair(folder: &Path, name: &str) -> KeyPair {
-    let certificate = folder.join(format!("{name}.pem"));
-    KeyPair { certificate, key: folder.join(format!("{name}-key.pem")) }
+fn pair(certs: &Path, name: &str) -> KeyPair {
+    let certificate = certs.join(format!("{name}.pem"));
+    KeyPair { certificate, key: certs.join(format!("{name}-key.pem")) }
 }
 
-fn secure(host: HostBuilder, folder: &Path) -> Result<HostBuilder, TlsError> {
-    let as_client = Tls::open(pair(folder, "jangada-host-h1-client"), folder.join("ca.pem"))?;
-    Ok(host.tls(pair(folder, "h1-server"), as_client))
+async fn secure(host: ShardHostBuilder, certs: &Path) -> Result<ShardHostBuilder, TlsError> {
+    let tls = ClientTls::open(pair(certs, "jangada-host-h1-client"), certs.join("ca.pem")).await?;
+    Ok(host.tls(pair(certs, "h1-server"), tls))
 }
 
-fn connect<S: Shard>(address: &str, folder: &Path) -> Result<Client<S>, TlsError> {
-    let tls = Tls::open(pair(folder, "shop-client"), folder.join("ca.pem"))?;
+async fn connect<S: Shard>(address: &str, certs: &Path) -> Result<Client<S>, TlsError> {
+    let tls = ClientTls::open(pair(certs, "shop-client"), certs.join("ca.pem")).await?;
     Ok(Client::with_tls([address], tls))
 }
 
-/// The founders of a cluster, each with its address for clients.
-fn founders(count: u64, folder: &Path) -> Vec<(HostBuilder, String)> {
+/// The initial hosts of a cluster, each with its address for clients.
+fn initial_hosts(count: u64, folder: &Path) -> Vec<(ShardHostBuilder, String)> {
     let bind = |_| {
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         (socket.local_addr().unwrap().to_string(), socket)
     };
     let (addresses, sockets): (Vec<_>, Vec<_>) = (0..count).map(bind).unzip();
-    let founder = |(id, socket): (u64, _)| {
+    let initial_host = |(id, socket): (u64, _)| {
         let peers = Config::builder(NodeId(id), folder.join(id.to_string()));
         let peers = peers.members((1..).map(NodeId).zip(&addresses)).listener(socket);
         let (address, socket) = bind(0);
         (
-            HostBuilder::new(peers, &address).listener(socket).settings(Settings::for_tests()),
+            ShardHostBuilder::new(peers, &address)
+                .listener(socket)
+                .settings(ShardSettings::for_tests()),
             address,
         )
     };
-    (1..).zip(sockets).map(founder).collect()
+    (1..).zip(sockets).map(initial_host).collect()
 }
 
 #[tokio::test]
@@ -90,22 +92,22 @@ async fn with_tls_hosts_reach_each_other_and_strangers_are_refused() -> Result<(
         authorities.client("jangada-host-h1").and(authorities.client("shop"))?;
     }
     let mut hosts = Vec::new();
-    for (host, address) in founders(2, folder.path()) {
-        hosts.push((secure(host, &own)?.start(Text::default).await?, address));
+    for (host, address) in initial_hosts(2, folder.path()) {
+        hosts.push((secure(host, &own).await?.start(Text::default).await?, address));
     }
     let address = &hosts[0].1;
-    let client = connect::<Text>(address, &own)?;
+    let client = connect::<Text>(address, &own).await?;
     client.create_with("a", "secret".into()).await?;
     let surveyed = async {
         while !client.health().await.is_ok_and(|all| all.hosts.iter().all(|host| host.is_up)) {}
     };
     tokio::time::timeout(Duration::from_secs(300), surveyed).await?;
 
-    let unknown = Tls::open(pair(&foreign, "shop-client"), own.join("ca.pem"))?;
+    let unknown = ClientTls::open(pair(&foreign, "shop-client"), own.join("ca.pem")).await?;
     let strangers = [
         Client::<Text>::new([address]),
         Client::with_tls([address], unknown),
-        connect(address, &foreign)?,
+        connect(address, &foreign).await?,
     ];
     for stranger in strangers {
         let refused = stranger.with_timeout(Duration::from_secs(1)).query("a", 6).await;
@@ -117,7 +119,7 @@ async fn with_tls_hosts_reach_each_other_and_strangers_are_refused() -> Result<(
 
 #[tokio::test]
 async fn a_malformed_message_ends_only_its_connection() -> Result<(), Failure> {
-    let cluster = LocalCluster::start(1, Settings::for_tests(), Text::default).await?;
+    let cluster = LocalShardCluster::start(1, ShardSettings::for_tests(), Text::default).await?;
     let (client, address) = (cluster.client(), cluster.address(NodeId(1)));
     client.create_with("a", "text".into()).await?;
     let url = format!("ws://{address}/jangada-shards/1");
@@ -149,8 +151,10 @@ async fn a_malformed_message_ends_only_its_connection() -> Result<(), Failure> {
 #[tokio::test]
 async fn large_requests_and_answers_wait_for_the_least_memory() -> Result<(), Failure> {
     let folder = tempfile::tempdir()?;
-    let (host, address) = founders(1, folder.path()).remove(0);
-    let host = host.limits(Limits::least()).start(Text::default).await?;
+    let (host, address) = initial_hosts(1, folder.path()).remove(0);
+    let least =
+        ClientLimits::default().with_memory_bytes(32 << 20).with_threads(1).with_connections(32);
+    let host = host.limits(least).start(Text::default).await?;
     let client = Client::<Text>::new([address]).with_timeout(Duration::from_secs(300));
     client.create("a").await?;
     let too_large = client.propose("a", "x".repeat(REQUEST_BYTES_MAX)).await;
@@ -172,7 +176,7 @@ async fn large_requests_and_answers_wait_for_the_least_memory() -> Result<(), Fa
 
 #[tokio::test]
 async fn a_shard_whose_replicas_panic_is_shown_and_can_be_deleted() -> Result<(), Failure> {
-    let cluster = LocalCluster::start(3, Settings::for_tests(), Text::default).await?;
+    let cluster = LocalShardCluster::start(3, ShardSettings::for_tests(), Text::default).await?;
     let client = cluster.client().with_timeout(Duration::from_secs(300));
     try_join_all(["sick", "sound"].map(|name| client.create(name))).await?;
     tokio::select! {
@@ -199,7 +203,7 @@ impl StateMachine for Times {
 }
 
 impl Shard for Times {
-    type Layout = Whole;
+    type Layout = SingleRange;
     type Query = u16;
     type Answer = (Index, SystemTime, u16);
 
@@ -216,7 +220,7 @@ impl Shard for Times {
 
 #[tokio::test]
 async fn a_query_of_a_later_version_than_the_hosts_is_refused() -> Result<(), Failure> {
-    let cluster = LocalCluster::start(1, Settings::for_tests(), Times::default).await?;
+    let cluster = LocalShardCluster::start(1, ShardSettings::for_tests(), Times::default).await?;
     let client = cluster.client();
     client.create("a").await?;
     let (_, _, version) = client.query("a", 2).await?;
@@ -236,7 +240,7 @@ async fn a_query_of_a_later_version_than_the_hosts_is_refused() -> Result<(), Fa
 
 #[tokio::test]
 async fn a_query_has_the_time_of_the_last_applied_entry() -> Result<(), Failure> {
-    let cluster = LocalCluster::start(1, Settings::for_tests(), Times::default).await?;
+    let cluster = LocalShardCluster::start(1, ShardSettings::for_tests(), Times::default).await?;
     let client = cluster.client();
     client.create("a").await?;
 

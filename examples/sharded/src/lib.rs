@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use jangada::{Batch, DurableStateMachine, DurableView, Replicated, StorageError};
-use jangada_shards::{Client, Error, Key, QueryContext, Ranges, Shard, Span, Splittable};
+use jangada_shards::{Client, Error, Key, KeyRanges, QueryContext, Shard, Span, Splittable};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition};
 use serde::{Deserialize, Serialize};
 
@@ -226,7 +226,7 @@ impl DurableStateMachine for Store {
 }
 
 impl Shard for Store {
-    type Layout = Ranges;
+    type Layout = KeyRanges;
     type Query = Scan;
     type Answer = Result<Page, String>;
 

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use jangada::{Context, Index, Replicated, View};
 use jangada_shards::driver::Blob;
-use jangada_shards::{Key, Layout, MemoryShard, QueryContext, REQUEST_BYTES_MAX, Shard, Span};
+use jangada_shards::{Key, MemoryShard, QueryContext, REQUEST_BYTES_MAX, Shard, ShardLayout, Span};
 use jangada_sim::Choices;
 use jangada_sim::application::outline::Outline;
 use serde::{Deserialize, Serialize};

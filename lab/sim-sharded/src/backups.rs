@@ -31,7 +31,7 @@ pub(crate) struct Backup {
 
 impl Backup {
     fn of(bytes: Vec<u8>) -> io::Result<Backup> {
-        let parts = read_parts(&mut Cursor::new(&bytes))?.into_iter();
+        let parts = read_parts(&bytes)?.into_iter();
         let parts = parts.map(|(position, Part { span, bytes: length })| {
             let history = History::find(&bytes[position as usize..][..length as usize]);
             history.map(|history| (span, history)).ok_or(io::Error::other("a part has no state"))

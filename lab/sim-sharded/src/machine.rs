@@ -135,7 +135,7 @@ impl Snapshot for Observed {
 
 /// An application that is never split has only the empty key, and so has no key to be split at.
 impl Shard for Observed {
-    type Layout = jangada_shards::Ranges;
+    type Layout = jangada_shards::KeyRanges;
     type Query = Operation;
     type Answer = Answered;
 

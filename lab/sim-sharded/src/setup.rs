@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use jangada::raw::Options;
 use jangada::{NodeId, Placement};
-use jangada_shards::Settings;
+use jangada_shards::ShardSettings;
 use jangada_sim::fault_injector::Suppressed;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::{Choices, Fault, FaultPlan, FaultRates, Plan};
@@ -166,15 +166,13 @@ impl Setup {
     }
 
     /// The balancer's settings: a range is split once it has a few keys, and rounds are short.
-    pub(crate) fn balancer(&self) -> Settings {
-        Settings {
-            round: Duration::from_millis(500),
-            range_bytes_max: self.range_bytes_max,
-            range_requests_max: 15,
-            down_after_rounds: 8,
-            pause_rounds: 4,
-            ..Settings::default()
-        }
+    pub(crate) fn balancer(&self) -> ShardSettings {
+        ShardSettings::default()
+            .with_round(Duration::from_millis(500))
+            .with_range_bytes_max(self.range_bytes_max)
+            .with_range_requests_max(15)
+            .with_down_after_rounds(8)
+            .with_pause_rounds(4)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jangada::{Context, StateMachine};
-use jangada_shards::{Key, QueryContext, Ranges, Shard, Span, Splittable};
+use jangada_shards::{Key, KeyRanges, QueryContext, Shard, Span, Splittable};
 use jangada_sim::{Failure, FaultRates, Held, Plan, Scenario};
 use serde::{Deserialize, Serialize};
 
@@ -58,7 +58,7 @@ fn unpadded(value: impl AsRef<str>) -> String {
 }
 
 impl Shard for Store {
-    type Layout = Ranges;
+    type Layout = KeyRanges;
     type Query = Query;
     type Answer = Vec<String>;
 

@@ -6,7 +6,7 @@ mod counters;
 mod stock;
 
 use jangada::{Context, StateMachine};
-use jangada_shards::{Key, QueryContext, Ranges, Shard, Span, Splittable};
+use jangada_shards::{Key, KeyRanges, QueryContext, Shard, Span, Splittable};
 use jangada_sim::Scenario;
 use jangada_sim_sharded::{Choices, Plan, Request, ShardSimulation};
 use serde::{Deserialize, Serialize};
@@ -68,7 +68,7 @@ impl StateMachine for Faulty {
 }
 
 impl Shard for Faulty {
-    type Layout = Ranges;
+    type Layout = KeyRanges;
     type Query = String;
     type Answer = u64;
 

@@ -38,6 +38,7 @@ pub use limits::Limits;
 use pool::Pool;
 use rate::Rate;
 pub use response::{NoRoom, ResponseMemory};
+#[cfg(any(test, feature = "http2"))]
 pub(crate) use share::TURN;
 pub use share::{Grant, Share};
 pub use slot::ConnectionSlot;

@@ -276,7 +276,7 @@ impl Share {
     }
 
     /// Runs `work` of which every step is costly, such as a TLS handshake. Each waits for a turn.
-    pub(crate) async fn in_turns<T>(&self, work: impl Future<Output = T>) -> T {
+    pub async fn in_turns<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
             let mut turn = Some(self.next_turn().await);

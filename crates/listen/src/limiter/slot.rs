@@ -43,7 +43,7 @@ impl ConnectionSlot {
     }
 
     /// Closes the connection once `end` resolves.
-    pub(crate) fn end_after(&self, end: impl Future<Output = ()> + Send + 'static) {
+    pub fn end_after(&self, end: impl Future<Output = ()> + Send + 'static) {
         let share = self.0.share.clone();
         let watching = tokio::spawn(async move {
             end.await;

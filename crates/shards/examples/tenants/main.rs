@@ -2,15 +2,14 @@
 
 mod stock;
 
-use std::fs::File;
-
 use jangada::{Config, NodeId};
-use jangada_shards::{Client, HostBuilder};
+use jangada_shards::{Client, ShardHostBuilder};
 use stock::{Add, Stock};
+use tokio::fs::File;
 
 type Failure = Box<dyn std::error::Error>;
 
-const FOUNDERS: [u64; 3] = [1, 2, 3];
+const INITIAL_HOSTS: [u64; 3] = [1, 2, 3];
 
 const USAGE: &str = "usage: tenants serve ID ZONE | add-host ID | remove-host ID | health
     | create TENANT | delete TENANT | add TENANT ITEM AMOUNT | get TENANT ITEM
@@ -26,18 +25,19 @@ fn for_clients(id: u64) -> String {
 
 async fn serve(id: u64, zone: &str) -> Result<(), Failure> {
     let peers = Config::builder(NodeId(id), format!("data/{id}"));
-    let peers = match FOUNDERS.contains(&id) {
-        true => peers.members(FOUNDERS.map(|id| (NodeId(id), for_peers(id)))),
-        false => FOUNDERS
+    let peers = match INITIAL_HOSTS.contains(&id) {
+        true => peers.members(INITIAL_HOSTS.map(|id| (NodeId(id), for_peers(id)))),
+        false => INITIAL_HOSTS
             .iter()
-            .fold(peers.address(for_peers(id)), |peers, founder| peers.join(for_peers(*founder))),
+            .fold(peers.address(for_peers(id)), |peers, host| peers.join(for_peers(*host))),
     };
-    let host = HostBuilder::new(peers, for_clients(id)).zone(zone).start(Stock::default).await?;
+    let host =
+        ShardHostBuilder::new(peers, for_clients(id)).zone(zone).start(Stock::default).await?;
     Err(host.stopped().await.into())
 }
 
 async fn run(words: &[&str]) -> Result<(), Failure> {
-    let client = Client::<Stock>::new(FOUNDERS.map(for_clients));
+    let client = Client::<Stock>::new(INITIAL_HOSTS.map(for_clients));
     match *words {
         ["serve", id, zone] => serve(id.parse()?, zone).await?,
         ["create", tenant] => println!("is new: {}", client.create(tenant).await?),
@@ -48,11 +48,11 @@ async fn run(words: &[&str]) -> Result<(), Failure> {
         }
         ["get", tenant, item] => println!("{}", client.query(tenant, item.into()).await?),
         ["backup", tenant, path] => {
-            let file = File::create_new(path)?;
-            client.backup(tenant, &file).await?;
-            file.sync_all()?;
+            let mut file = File::create_new(path).await?;
+            client.backup(tenant, &mut file).await?;
+            file.sync_all().await?;
         }
-        ["restore", tenant, path] => client.restore(tenant, File::open(path)?).await?,
+        ["restore", tenant, path] => client.restore(tenant, File::open(path).await?).await?,
         ["health"] => println!("{}", client.health().await?),
         ["add-host", id] => client.add_host(NodeId(id.parse()?), &for_peers(id.parse()?)).await?,
         ["remove-host", id] => client.remove_host(NodeId(id.parse()?)).await?,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jangada::{Context, StateMachine};
-use jangada_shards::{QueryContext, Shard, Whole};
+use jangada_shards::{QueryContext, Shard, SingleRange};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ impl StateMachine for Stock {
 }
 
 impl Shard for Stock {
-    type Layout = Whole;
+    type Layout = SingleRange;
     type Query = String;
     type Answer = u64;
 

@@ -19,7 +19,7 @@ use super::{Filler, create, encoded, request, start_hosts};
 use crate::net::{Caller, PIECE_BYTES, ShardFront};
 use crate::protocol::{Blob, Call, Request, Response};
 use crate::recovery::Step;
-use crate::{Host, KEY_BYTES_MAX, Key, NAME_BYTES_MAX};
+use crate::{KEY_BYTES_MAX, Key, NAME_BYTES_MAX, ShardHost};
 
 /// Each shard is a group with files, so more of them would make the search slow.
 const SHARDS_MAX: usize = 16;
@@ -31,7 +31,7 @@ struct Port {
     front: ShardFront<Filler>,
     caller: Caller,
     shards: Vec<(String, GroupId)>,
-    _host: Host<Filler>,
+    _host: ShardHost<Filler>,
     /// Runs the host's own tasks, so that the search does not count them.
     runtime: Runtime,
     _folder: TempDir,

@@ -17,7 +17,10 @@ use serde::{Deserialize, Serialize};
 use crate::net::Network;
 use crate::protocol::{Blob, Call, Request, Served, Versioned};
 use crate::runtime::Runtime;
-use crate::{Error, Host, HostBuilder, Key, QueryContext, Settings, Shard, Whole};
+use crate::{
+    ClientLimits, Error, Key, QueryContext, Shard, ShardHost, ShardHostBuilder, ShardSettings,
+    SingleRange,
+};
 
 /// How long a test repeats a call. It is ample on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(300);
@@ -36,7 +39,7 @@ impl StateMachine for Filler {
 }
 
 impl Shard for Filler {
-    type Layout = Whole;
+    type Layout = SingleRange;
     type Query = usize;
     type Answer = String;
 
@@ -49,8 +52,8 @@ impl Shard for Filler {
 async fn start_hosts(
     count: u64,
     folder: &Path,
-    configure: impl Fn(NodeId, HostBuilder) -> HostBuilder,
-) -> Vec<(Host<Filler>, String)> {
+    configure: impl Fn(NodeId, ShardHostBuilder) -> ShardHostBuilder,
+) -> Vec<(ShardHost<Filler>, String)> {
     let bind = || {
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         (socket.local_addr().unwrap().to_string(), socket)
@@ -63,11 +66,16 @@ async fn start_hosts(
             .listener(socket)
             .snapshot_after_bytes(1 << 20);
         let (address, socket) = bind();
-        let host = HostBuilder::new(peers, &address).listener(socket);
-        let host = configure(id, host.settings(Settings::for_tests()));
+        let host = ShardHostBuilder::new(peers, &address).listener(socket);
+        let host = configure(id, host.settings(ShardSettings::for_tests()));
         hosts.push((host.start(Filler::default).await.unwrap(), address));
     }
     hosts
+}
+
+/// Small limits, which are the same on any machine.
+fn least_limits() -> ClientLimits {
+    ClientLimits::default().with_memory_bytes(32 << 20).with_threads(1).with_connections(32)
 }
 
 fn request(to: u64, call: Call) -> Request {
@@ -93,7 +101,7 @@ async fn repeat(network: &Network, address: &str, request: Request) -> Result<Se
 }
 
 /// Creates a shard, and returns the group of its range.
-async fn create(host: &Host<Filler>, name: &str) -> GroupId {
+async fn create(host: &ShardHost<Filler>, name: &str) -> GroupId {
     host.client().with_timeout(PATIENCE).create(name).await.unwrap();
     let locate = request(host.id().0, Call::Locate(name.to_owned(), Key::default()));
     match host.router().serve(locate, None).await.result {

@@ -15,11 +15,11 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::{WebSocketStream, client_async};
 
-use super::{create, encoded, repeat, request, start_hosts};
+use super::{create, encoded, least_limits, repeat, request, start_hosts};
+use crate::REQUEST_BYTES_MAX;
 use crate::net::{Network, PATH, PIECE_BYTES};
 use crate::protocol::{Call, Served};
 use crate::runtime::Runtime;
-use crate::{Limits, REQUEST_BYTES_MAX};
 
 /// Set in the process that runs a single test.
 const IS_ALONE: &str = "JANGADA_TEST_IS_ALONE";
@@ -88,7 +88,7 @@ fn idle_clients_take_no_more_than_the_host_has() {
 #[tokio::test]
 async fn hosts_that_forward_more_than_their_memory_to_each_other_serve_it_all() {
     let folder = tempfile::tempdir().unwrap();
-    let limits = Limits { memory_bytes: 2 << 20, ..Limits::least() };
+    let limits = least_limits().with_memory_bytes(2 << 20);
     let hosts = start_hosts(2, folder.path(), |_, host| host.limits(limits.clone())).await;
     let group = create(&hosts[0].0, "a").await;
     let network = Network::new(None, None);
@@ -122,7 +122,7 @@ fn run_alone(load: Load) {
 
 async fn outlast(load: Load) {
     let folder = tempfile::tempdir().unwrap();
-    let limits = Limits { connections: CONNECTIONS, ..Limits::least() };
+    let limits = least_limits().with_connections(CONNECTIONS);
     let hosts = start_hosts(2, folder.path(), |_, host| host.limits(limits.clone())).await;
     let (first, address) = &hosts[0];
     let group = create(first, "a").await;
@@ -172,7 +172,7 @@ async fn connect(address: &str) -> Option<WebSocketStream<TcpStream>> {
 }
 
 /// Waits until the load has used up some memory of the host, and the host grants no more.
-async fn wait_until_stalled(host: &crate::Host<super::Filler>) {
+async fn wait_until_stalled(host: &crate::ShardHost<super::Filler>) {
     let memory = || {
         let all = host.limiter().usage().into_iter();
         Vec::from_iter(all.filter(|usage| usage.resource.name().ends_with("_bytes")))

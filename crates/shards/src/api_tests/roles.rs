@@ -1,6 +1,5 @@
 //! What each role may do, directly and through another host.
 
-use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::net::Ipv4Addr;
 use std::num::NonZeroU32;
@@ -8,15 +7,15 @@ use std::path::Path;
 
 use futures_util::future::join_all;
 use jangada::NodeId;
-use jangada_listen::Limiter;
+use jangada_listen::{Limiter, Limits};
 use jangada_tls::Authorities;
 use tempfile::TempDir;
 
-use super::{Filler, PATIENCE, create, repeat, request, start_hosts};
+use super::{Filler, PATIENCE, create, least_limits, repeat, request, start_hosts};
 use crate::net::{Forwarding, Network, Origin};
 use crate::protocol::Call;
 use crate::runtime::Runtime;
-use crate::{Client, Error, HostBuilder, KeyPair, Limits, Role, Tls};
+use crate::{AccessRole, Client, ClientTls, Error, KeyPair, ShardHostBuilder};
 
 const CLIENT: &str = "shop";
 const OPERATOR: &str = "jangada-operator-ann";
@@ -38,11 +37,11 @@ fn pair(folder: &Path, stem: &str) -> KeyPair {
     KeyPair { certificate, key: folder.join(format!("{stem}-key.pem")) }
 }
 
-fn tls(folder: &Path, name: &str) -> Tls {
-    Tls::open(pair(folder, &format!("{name}-client")), folder.join("ca.pem")).unwrap()
+fn tls(folder: &Path, name: &str) -> ClientTls {
+    ClientTls::read(pair(folder, &format!("{name}-client")), folder.join("ca.pem")).unwrap()
 }
 
-fn secure(host: HostBuilder, folder: &Path) -> HostBuilder {
+fn secure(host: ShardHostBuilder, folder: &Path) -> ShardHostBuilder {
     host.tls(pair(folder, "h1-server"), tls(folder, HOST))
 }
 
@@ -50,7 +49,11 @@ fn secure(host: HostBuilder, folder: &Path) -> HostBuilder {
 fn forwarding(folder: &Path, name: &str, origin: &str) -> Network {
     let share = Limiter::new(&Limits::least()).local_share();
     let origin = Origin { name: Some(origin.to_owned()), address: Ipv4Addr::LOCALHOST.into() };
-    Network::forwarding(Some(tls(folder, name)), share.clone(), Forwarding { origin, slots: share })
+    Network::forwarding(
+        Some(tls(folder, name).connector()),
+        share.clone(),
+        Forwarding { origin, slots: share },
+    )
 }
 
 #[tokio::test]
@@ -60,8 +63,8 @@ async fn no_way_leads_to_a_call_of_a_higher_role() {
     let hosts = start_hosts(2, folder, |_, host| secure(host, folder)).await;
     let address = &hosts[0].1;
 
-    for (role, name) in [(Role::Client, CLIENT), (Role::Operator, OPERATOR)] {
-        let direct = Network::new(Some(tls(folder, name)), None);
+    for (role, name) in [(AccessRole::Client, CLIENT), (AccessRole::Operator, OPERATOR)] {
+        let direct = Network::new(Some(tls(folder, name).connector()), None);
         let through_a_host = forwarding(folder, HOST, name);
         for network in [&direct, &through_a_host] {
             repeat(network, address, request(1, Call::Health)).await.unwrap();
@@ -84,7 +87,7 @@ async fn no_way_leads_to_a_call_of_a_higher_role() {
         assert!(matches!(&result, Err(Error::Unavailable(text)) if text.contains("403")));
     }
 
-    let host = Network::new(Some(tls(folder, HOST)), None);
+    let host = Network::new(Some(tls(folder, HOST).connector()), None);
     repeat(&host, address, request(2, Call::Replicas)).await.unwrap();
 }
 
@@ -107,7 +110,7 @@ async fn a_client_uses_shards_and_an_operator_manages_them() -> Result<(), Error
     let mut backup = Cursor::new(Vec::new());
     operator.backup("a", &mut backup).await?;
     let backup = || Cursor::new(backup.get_ref().clone());
-    let denied = Some(Error::Denied(Role::Operator));
+    let denied = Some(Error::Denied(AccessRole::Operator));
     assert_eq!(client.backup("a", backup()).await.err(), denied);
     assert_eq!(client.restore("b", backup()).await.err(), denied);
     assert_eq!(client.delete("a").await.err(), denied);
@@ -123,11 +126,8 @@ async fn a_client_uses_shards_and_an_operator_manages_them() -> Result<(), Error
 async fn a_forwarded_request_counts_for_the_rate_of_its_client() {
     let folder = certificates();
     let folder = folder.path();
-    let rates = BTreeMap::from([(CLIENT.to_owned(), NonZeroU32::MIN)]);
-    let configure = |id, host: HostBuilder| match id {
-        NodeId(2) => {
-            secure(host, folder).limits(Limits { rates: rates.clone(), ..Limits::least() })
-        }
+    let configure = |id, host: ShardHostBuilder| match id {
+        NodeId(2) => secure(host, folder).limits(least_limits().with_rate(CLIENT, NonZeroU32::MIN)),
         _ => secure(host, folder),
     };
     let hosts = start_hosts(2, folder, configure).await;
@@ -135,7 +135,7 @@ async fn a_forwarded_request_counts_for_the_rate_of_its_client() {
     let address = &hosts[0].1;
 
     for (name, is_limited) in [(CLIENT, true), (OPERATOR, false)] {
-        let network = Network::new(Some(tls(folder, name)), None);
+        let network = Network::new(Some(tls(folder, name).connector()), None);
         let list = || request(2, Call::List);
         repeat(&network, address, list()).await.unwrap();
         let responses = join_all((0..200).map(|_| network.send(address, list()))).await;
@@ -150,7 +150,7 @@ async fn a_host_refuses_to_start_without_the_role_of_a_host() {
     let folder = certificates();
     let folder = folder.path();
     let peers = jangada::Config::builder(NodeId(1), folder.join("1"));
-    let host = HostBuilder::new(peers, "127.0.0.1:1");
+    let host = ShardHostBuilder::new(peers, "127.0.0.1:1");
     let host = host.tls(pair(folder, "h1-server"), tls(folder, OPERATOR));
     let error = host.start(Filler::default).await.unwrap_err().to_string();
     assert!(error.contains("use one whose name begins with \"jangada-host-\""), "{error}");

@@ -4,12 +4,15 @@
 //! after that value's length in two bytes, and the library's backup of the range's group.
 
 use std::convert::Infallible;
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Cursor, SeekFrom};
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{Either, select};
+use jangada::replica::decode_value;
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeek, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
 use super::attempts::Attempts;
 use super::ranges::Routes;
@@ -19,7 +22,7 @@ use crate::key::{Key, Span, covers_all_keys};
 use crate::protocol::{
     Blob, CHUNK_BYTES, Call, Contact, Contents, Route, Served, Versioned, check_name, unexpected,
 };
-use crate::range::{Header, ShardId, read_prefixed, write_prefixed};
+use crate::range::{Header, ShardId, write_prefixed};
 
 /// A name for the format, and its version in two little-endian bytes.
 pub(crate) const MAGIC: &[u8; 10] = b"jngshard\x01\x00";
@@ -39,11 +42,11 @@ pub struct Part {
     pub bytes: u64,
 }
 
-pub(super) trait Input: Read + Seek + Send {}
-impl<T: Read + Seek + Send> Input for T {}
+pub(super) trait Input: AsyncRead + AsyncSeek + Unpin + Send {}
+impl<T: AsyncRead + AsyncSeek + Unpin + Send> Input for T {}
 
-pub(super) trait Output: Write + Seek + Send {}
-impl<T: Write + Seek + Send> Output for T {}
+pub(super) trait Output: AsyncWrite + AsyncSeek + Unpin + Send {}
+impl<T: AsyncWrite + AsyncSeek + Unpin + Send> Output for T {}
 
 /// What a new shard begins with.
 pub(super) enum Source<'a> {
@@ -62,7 +65,7 @@ impl Routes {
         check_name(name)?;
         let parts = match &mut source {
             Source::Empty(_) => vec![(0, Part { span: Span::default(), bytes: 0 })],
-            Source::Backup(input) => read_parts(input).map_err(unreadable)?,
+            Source::Backup(input) => find_parts(*input).await.map_err(unreadable)?,
         };
         let id = loop {
             let reserved = attempts.repeat(None, Call::Reserve(name.to_owned())).await;
@@ -119,8 +122,8 @@ impl Routes {
         name: &str,
         output: &mut dyn Output,
     ) -> Result<u64, Error> {
-        let begin = output.stream_position().map_err(unwritable)?;
-        output.write_all(MAGIC).map_err(unwritable)?;
+        let begin = output.stream_position().await.map_err(unwritable)?;
+        output.write_all(MAGIC).await.map_err(unwritable)?;
         let (mut next, mut shard) = (Some(Key::default()), None);
         while let Some(key) = &next {
             let export = |route: &Route| Call::Export(route.group);
@@ -129,12 +132,12 @@ impl Routes {
             if *shard.get_or_insert(range.route().shard) != range.route().shard {
                 return Err(Error::unavailable("the shard was deleted during its backup"));
             }
-            let position = output.stream_position().map_err(unwritable)?;
+            let position = output.stream_position().await.map_err(unwritable)?;
             let part = Part { span: span.clone(), bytes };
             if span.start != *key {
                 attempts.send(Some(&host), Call::Download(transfer, bytes)).await;
             } else if let Err(error) = download(attempts, &host, transfer, &part, output).await {
-                output.seek(SeekFrom::Start(position)).map_err(unwritable)?;
+                output.seek(SeekFrom::Start(position)).await.map_err(unwritable)?;
                 attempts.retry(error.without_doubt()).await?;
             } else {
                 next.clone_from(&span.end);
@@ -145,11 +148,14 @@ impl Routes {
                 self.refused(attempts, &range, &header).await?;
             }
         }
-        output.flush().and_then(|()| Ok(output.stream_position()? - begin)).map_err(unwritable)
+
+        output.flush().await.map_err(unwritable)?;
+        let end = output.stream_position().await.map_err(unwritable)?;
+        Ok(end - begin)
     }
 }
 
-/// Founds the ranges of a creation. The outcome of the last one is `Exists`.
+/// Bootstraps the ranges of a creation. The outcome of the last one is `Exists`.
 async fn build(
     attempts: &mut Attempts<'_>,
     shard: ShardId,
@@ -164,13 +170,13 @@ async fn build(
                 Source::Empty(first) => Ok(Contents::Empty(first.clone())),
                 Source::Backup(input) => upload(attempts, &address, *input, *position, part).await,
             };
-            let founded = match contents {
+            let response = match contents {
                 Ok(contents) => {
                     attempts.send_at(&address, None, Call::Found(shard, contents)).await
                 }
                 Err(error) => error.into(),
             };
-            match founded.result {
+            match response.result {
                 Ok(Served::Directory(Outcome::Done)) => break attempts.restart(),
                 Ok(Served::Directory(outcome)) => return Ok(outcome),
                 Ok(_) => return Err(unexpected()),
@@ -192,11 +198,11 @@ async fn upload(
     position: u64,
     part: &Part,
 ) -> Result<Contents, Error> {
-    input.seek(SeekFrom::Start(position)).map_err(unreadable)?;
+    input.seek(SeekFrom::Start(position)).await.map_err(unreadable)?;
     let mut transfer = None;
     for offset in (0..part.bytes).step_by(CHUNK_BYTES as usize) {
         let mut chunk = vec![0; CHUNK_BYTES.min(part.bytes - offset) as usize];
-        input.read_exact(&mut chunk).map_err(unreadable)?;
+        input.read_exact(&mut chunk).await.map_err(unreadable)?;
         let call = Call::Upload(transfer, offset, Blob(chunk.into()));
         let Served::Uploaded(id) = attempts.send_at(address, None, call).await.result? else {
             return Err(unexpected());
@@ -214,14 +220,17 @@ async fn download(
     part: &Part,
     output: &mut dyn Output,
 ) -> Result<(), Error> {
-    write_prefixed(part, output).map_err(unwritable)?;
+    let mut description = Vec::new();
+    write_prefixed(part, &mut description).map_err(unwritable)?;
+    output.write_all(&description).await.map_err(unwritable)?;
+
     for offset in (0..part.bytes).step_by(CHUNK_BYTES as usize) {
         attempts.reach(offset);
         match attempts.send(Some(host), Call::Download(transfer, offset)).await.result? {
             Served::Value(Blob(chunk))
                 if chunk.len() as u64 == CHUNK_BYTES.min(part.bytes - offset) =>
             {
-                output.write_all(&chunk).map_err(unwritable)?;
+                output.write_all(&chunk).await.map_err(unwritable)?;
             }
             _ => return Err(unexpected()),
         }
@@ -233,22 +242,35 @@ async fn download(
 ///
 /// # Errors
 /// If the input is no backup of a shard, or is truncated.
-pub fn read_parts(input: &mut (impl Read + Seek)) -> io::Result<Vec<(u64, Part)>> {
+pub fn read_parts(backup: &[u8]) -> io::Result<Vec<(u64, Part)>> {
+    find_parts(&mut Cursor::new(backup)).now_or_never().expect("reading from memory never waits")
+}
+
+/// As [`read_parts`], but skips the bytes of the ranges, so the backup need not fit into memory.
+async fn find_parts(input: &mut dyn Input) -> io::Result<Vec<(u64, Part)>> {
     let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
     let mut magic = [0; MAGIC.len()];
-    input.read_exact(&mut magic)?;
+    input.read_exact(&mut magic).await?;
     if magic != *MAGIC {
         return Err(invalid("it is no backup of a shard, or one of a later version"));
     }
+
+    // The last part is the one whose keys have no end.
     let mut parts: Vec<(u64, Part)> = Vec::new();
     while parts.last().is_none_or(|(_, part)| part.span.end.is_some()) {
-        let part: Part = read_prefixed(input)?;
-        let position = input.stream_position()?;
+        let length = input.read_u16_le().await?;
+        let mut description = vec![0; length.into()];
+        input.read_exact(&mut description).await?;
+        let part: Part = decode_value(&description)?;
+        let position = input.stream_position().await?;
+
+        // Seeking beyond the end succeeds, so only reading the last byte shows that it is there.
         let last = part.bytes.checked_sub(1).ok_or(io::ErrorKind::UnexpectedEof)?;
-        input.seek(SeekFrom::Start(position.saturating_add(last)))?;
-        input.read_exact(&mut [0])?;
+        input.seek(SeekFrom::Start(position.saturating_add(last))).await?;
+        input.read_u8().await?;
         parts.push((position, part));
     }
+
     if !covers_all_keys(parts.iter().map(|(_, part)| &part.span)) {
         return Err(invalid("its ranges do not fit together"));
     }

@@ -4,19 +4,19 @@ mod attempts;
 mod creation;
 mod ranges;
 
-use std::io::{Read, Seek, Write};
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jangada::NodeId;
 use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncSeek, AsyncWrite};
 
 use crate::error::Error;
 use crate::health::Health;
 use crate::key::Key;
-use crate::machine::{Layout, Shard};
-use crate::net::{Network, Tls};
+use crate::machine::{Shard, ShardLayout};
+use crate::net::Network;
 use crate::protocol::{
     Blob, Call, REQUEST_BYTES_MAX, Route, Served, Versioned, check_name, checked_key, key_of,
     unexpected,
@@ -52,12 +52,7 @@ impl<S: Shard> Client<S> {
         Client::on(Arc::new(Network::new(None, None)), addresses)
     }
 
-    /// As [`Client::new`], for hosts with TLS.
-    pub fn with_tls(addresses: impl IntoIterator<Item = impl Into<String>>, tls: Tls) -> Client<S> {
-        Client::on(Arc::new(Network::new(Some(tls), None)), addresses)
-    }
-
-    /// A client on a simulated clock and network.
+    /// Unstable, like all of [`driver`](crate::driver): a client on a simulated clock and network.
     pub fn on(
         runtime: Arc<dyn Runtime>,
         addresses: impl IntoIterator<Item = impl Into<String>>,
@@ -80,7 +75,8 @@ impl<S: Shard> Client<S> {
     /// # Errors
     /// After [`Error::InDoubt`] the command is applied once or not at all, and after
     /// [`Error::ReplyLost`] it was applied. After any other error it never is. That also holds for
-    /// a call that lasts through a [force](Client::force_ranges), but the force may lose a command.
+    /// a call that lasts through a [forced recovery](Client::force_ranges), but that recovery may
+    /// lose a command.
     pub async fn propose(&self, shard: &str, command: S::Command) -> Result<S::Reply, Error> {
         let (key, command) = encode::<S>(command)?;
         let reply = self.routes.propose(&mut self.attempts(), (shard, &key), &command).await?;
@@ -140,12 +136,12 @@ impl<S: Shard> Client<S> {
     /// Writes a backup of a shard, and returns its size in bytes. It holds every command that was
     /// acknowledged before this call. Each range is copied at a moment of its own.
     ///
-    /// The calling task writes to `to`, 1 MiB at a time. Sync a file afterwards. After an error,
-    /// the output is useless, and a restore refuses it.
+    /// `to` is usually a `tokio::fs::File`, which the call flushes but does not sync. After an
+    /// error, the output is useless, and a restore refuses it.
     pub async fn backup(
         &self,
         shard: &str,
-        mut to: impl Write + Seek + Send,
+        mut to: impl AsyncWrite + AsyncSeek + Unpin + Send,
     ) -> Result<u64, Error> {
         self.routes.back_up(&mut self.attempts(), shard, &mut to).await
     }
@@ -159,7 +155,7 @@ impl<S: Shard> Client<S> {
     pub async fn restore(
         &self,
         shard: &str,
-        mut from: impl Read + Seek + Send,
+        mut from: impl AsyncRead + AsyncSeek + Unpin + Send,
     ) -> Result<(), Error> {
         match self.routes.create(&mut self.attempts(), shard, Source::Backup(&mut from)).await? {
             true => Ok(()),
@@ -179,8 +175,8 @@ impl<S: Shard> Client<S> {
         self.manage(Call::AddHost(host, peer_address.to_owned())).await
     }
 
-    /// Moves all replicas away from a host, and gives it no new ones. Its vote for the directory
-    /// moves too.
+    /// Moves all replicas away from a host, and gives it no new ones. Its vote for the shard
+    /// directory moves too.
     ///
     /// # Errors
     /// [`Error::UnknownHost`], or [`Error::TooFewHosts`]. After [`Error::InDoubt`], which says how
@@ -202,14 +198,15 @@ impl<S: Shard> Client<S> {
         self.manage(Call::RemoveHost(host)).await
     }
 
-    /// Continues all ranges that have lost their majority with the hosts `lost`, each from its most
-    /// complete replica. **Acknowledged commands that only the lost hosts had are gone**, and those
-    /// hosts must never run again with their data. The ranges then get new replicas automatically.
-    /// Afterwards, [remove](Client::remove_host) the lost hosts.
+    /// Performs a forced recovery: continues all ranges that have lost their majority with the
+    /// hosts `lost`, each from its most complete replica. **Acknowledged commands that only the
+    /// lost hosts had are gone**, and those hosts must never run again with their data. The ranges
+    /// then get new replicas automatically. Afterwards, [remove](Client::remove_host) the lost
+    /// hosts.
     ///
-    /// If the directory has lost its majority, the call brings it back too, and removes the lost
-    /// hosts from the cluster. A shard whose deletion only the lost hosts knew of may then exist
-    /// again. Ranges that have kept their majority serve throughout, and lose nothing.
+    /// If the shard directory has lost its majority, the call brings it back too, and removes the
+    /// lost hosts from the cluster. A shard whose deletion only the lost hosts knew of may then
+    /// exist again. Ranges that have kept their majority serve throughout, and lose nothing.
     ///
     /// A forced replica applies its whole log, so a command that was in doubt may take effect.
     ///

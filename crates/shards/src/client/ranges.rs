@@ -110,10 +110,11 @@ impl Routes {
             let call = Call::Propose(group, session, command.clone());
             let error = match self.ask(attempts, range, call).await.0 {
                 Ok(Served::Expired) => {
-                    // The others have been idle for even longer, or have ended with the same force.
+                    // The others have been idle for even longer, or have ended in the same forced
+                    // recovery.
                     lock(&range.idle).clear();
                     let error = Error::unavailable(
-                        "the command's session has expired, or its range has been forced",
+                        "the command's session has expired, or a forced recovery has ended it",
                     );
                     return Err(if is_in_doubt { error.with_doubt() } else { error });
                 }
@@ -228,7 +229,7 @@ impl Routes {
         range.update(|route| route.span = route.span.intersect(&header.span));
         if !header.is_sealed {
             let reason = if header.is_suspended {
-                "the key's range was forced, and serves once `force_ranges` has succeeded"
+                "the key's range is in a forced recovery; call `force_ranges` until it succeeds"
             } else if header.is_published {
                 "the key's range has just been split"
             } else {

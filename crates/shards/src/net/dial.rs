@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,7 +12,6 @@ use futures_util::{FutureExt, SinkExt, StreamExt};
 use jangada::driver::Clock;
 use jangada::replica::{decode_value, encode_value};
 use jangada_listen::{Resource, ResponseMemory, Share};
-use jangada_tls::{Dialer, DialerSettings, KeyPair, Passwords, Protocol, TlsError, Trust};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -39,33 +37,14 @@ const QUEUED_MAX: usize = 1024;
 /// need one only until they have their own connection to the other host.
 const FORWARDING_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client's certificate, and the authorities that it trusts. The files are read again when they
-/// change.
-#[derive(Clone, Debug)]
-pub struct Tls {
-    dialer: Arc<Dialer>,
-    pub(crate) own: KeyPair,
-    pub(crate) trusted: PathBuf,
-}
-
-impl Tls {
-    /// Presents `own` to the hosts, and accepts those whose certificate is for the dialled name and
-    /// is signed by an authority in the PEM file `trusted`.
-    ///
-    /// # Errors
-    /// If a file cannot be read or used.
-    pub fn open(own: KeyPair, trusted: impl AsRef<Path>) -> Result<Tls, TlsError> {
-        let trusted = trusted.as_ref().to_owned();
-        let dialer = Dialer::open(DialerSettings {
-            own: Some(own.clone()),
-            trust: Trust::File(trusted.clone()),
-            passwords: Passwords::default(),
-            server_name: None,
-            protocol: Protocol::default(),
-            alpn_protocols: Vec::new(),
-        })?;
-        Ok(Tls { dialer: Arc::new(dialer), own, trusted })
-    }
+/// Performs the client's side of TLS. Only the feature `tls` provides one.
+pub(crate) trait Connector: Send + Sync {
+    /// Secures `stream`, and checks that the other side has a certificate for `host`.
+    fn connect<'a>(
+        &'a self,
+        host: &'a str,
+        stream: TcpStream,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Socket>>>;
 }
 
 /// The real clock and network. Dropping it closes its connections.
@@ -77,7 +56,7 @@ pub(crate) struct Network {
 
 /// What the connections of a [`Network`] have in common.
 struct Settings {
-    tls: Option<Tls>,
+    tls: Option<Arc<dyn Connector>>,
     /// On a host: pays for the large responses of other hosts.
     share: Option<Share>,
     forwarding: Option<Forwarding>,
@@ -114,16 +93,20 @@ struct State {
     has_dialled: Notify,
 }
 
-trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+pub(crate) trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Socket for T {}
 
 impl Network {
-    pub(crate) fn new(tls: Option<Tls>, share: Option<Share>) -> Network {
+    pub(crate) fn new(tls: Option<Arc<dyn Connector>>, share: Option<Share>) -> Network {
         Network::with(Settings { tls, share, forwarding: None })
     }
 
     /// The connections on which a host forwards for one connection of a client.
-    pub(crate) fn forwarding(tls: Option<Tls>, share: Share, forwarding: Forwarding) -> Network {
+    pub(crate) fn forwarding(
+        tls: Option<Arc<dyn Connector>>,
+        share: Share,
+        forwarding: Forwarding,
+    ) -> Network {
         Network::with(Settings { tls, share: Some(share), forwarding: Some(forwarding) })
     }
 
@@ -229,8 +212,8 @@ async fn dial(address: &str, settings: &Settings) -> io::Result<WebSocketStream<
     };
     let stream: Box<dyn Socket> = match &settings.tls {
         Some(tls) => {
-            let secured = tls.dialer.connect(host.trim_matches(['[', ']']), stream).await;
-            Box::new(secured.map_err(|error| refused(&error))?)
+            let secured = tls.connect(host.trim_matches(['[', ']']), stream).await;
+            secured.map_err(|error| refused(&error))?
         }
         None => Box::new(stream),
     };

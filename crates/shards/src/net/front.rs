@@ -28,7 +28,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::server::{self, Callback, ErrorResponse};
 use tokio_tungstenite::tungstenite::http::{StatusCode, header};
 
-use super::dial::{Forwarding, Network, Tls};
+use super::dial::{Connector, Forwarding, Network};
 use super::origin::{ORIGIN_HEADER, Origin};
 use super::{
     ENVELOPE_BYTES, Incoming, PATH, PING_INTERVAL, Piece, SILENCE_TIMEOUT, config, feed,
@@ -37,7 +37,7 @@ use super::{
 use crate::error::Error;
 use crate::machine::Shard;
 use crate::protocol::{CHUNK_BYTES, Call, REQUEST_BYTES_MAX, Request, Response, Served};
-use crate::role::Role;
+use crate::role::AccessRole;
 use crate::router::{Router, STEPS_MAX};
 
 /// A large request is held this many times: as its message, as its value, and as an entry.
@@ -59,7 +59,7 @@ pub(crate) struct ShardFront<S: Shard> {
     /// The memory of requests while another host has them, and of their responses (invariant 5).
     pub(crate) forwards: Limiter,
     /// How this host connects to others.
-    pub(crate) tls: Option<Tls>,
+    pub(crate) tls: Option<Arc<dyn Connector>>,
     pub(crate) shutdown: ShutdownSignal,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct ShardFront<S: Shard> {
 pub(crate) struct Caller {
     /// The common name of its certificate.
     name: Option<String>,
-    role: Role,
+    role: AccessRole,
     /// The connection's share of [`ShardFront::limiter`].
     share: Share,
     /// The connection's share of [`ShardFront::forwards`].
@@ -360,10 +360,10 @@ fn time_for(message: &Bytes) -> Duration {
 
 /// The role of a client with this common name. Without TLS, nobody can prove a name, so everyone
 /// gets the highest role.
-fn role_of(transport: Transport, name: Option<&str>) -> Role {
+fn role_of(transport: Transport, name: Option<&str>) -> AccessRole {
     match transport {
-        Transport::Plain => Role::Host,
-        Transport::Tls => Role::of(name),
+        Transport::Plain => AccessRole::Host,
+        Transport::Tls => AccessRole::of(name),
     }
 }
 
@@ -399,7 +399,7 @@ impl Callback for Admission<'_> {
         // The connection gets the role and the share of whichever client the header names, so only
         // a host may send the header.
         let own_role = role_of(self.client.transport, self.client.common_name.as_deref());
-        if own_role != Role::Host {
+        if own_role != AccessRole::Host {
             return Err(refusal("only a host may forward for another client"));
         }
         let Some(origin) = Origin::from_header(origin.as_bytes()) else {

@@ -5,7 +5,7 @@
 //! announced by a text with its length, and follows in pieces. The receiver can thus wait for the
 //! memory before it reads the message, and the buffers of a connection stay small.
 
-mod dial;
+pub(crate) mod dial;
 mod front;
 mod origin;
 
@@ -18,8 +18,7 @@ use jangada_listen::SMALL_BYTES;
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use tokio_tungstenite::tungstenite::{self, Message};
 
-pub(crate) use dial::Network;
-pub use dial::Tls;
+pub(crate) use dial::{Connector, Network};
 pub(crate) use front::ShardFront;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) use origin::Origin;

@@ -20,13 +20,13 @@ use jangada::{
 };
 use jangada_listen::{ResponseMemory, Share};
 
-use crate::balancer::Settings;
+use crate::balancer::ShardSettings;
 use crate::directory::{Change, Descriptor, Directory, HostReport, Load, Outcome};
 use crate::error::Error;
 use crate::health::FROZEN;
 use crate::key::Key;
 use crate::lock;
-use crate::machine::{Layout, QueryContext, Shard};
+use crate::machine::{QueryContext, Shard, ShardLayout};
 use crate::protocol::{
     Blob, Call, Contact, RESPONSE_BYTES_MAX, Request, Response, Route, Served, Versioned,
     check_name, checked_key, key_of,
@@ -54,7 +54,7 @@ pub struct RouterStart<S: Shard> {
     /// The clock, and the connections to other hosts.
     pub runtime: Arc<dyn Runtime>,
     /// How shards are placed.
-    pub settings: Settings,
+    pub settings: ShardSettings,
     /// Where clients reach this host.
     pub address: String,
     /// The host's zone.
@@ -73,7 +73,7 @@ pub struct Router<S: Shard> {
     pub(crate) root: Handle<Directory>,
     pub(crate) groups: Groups<Range<S>>,
     pub(crate) runtime: Arc<dyn Runtime>,
-    pub(crate) settings: Settings,
+    pub(crate) settings: ShardSettings,
     pub(crate) address: String,
     pub(crate) zone: String,
     pub(crate) transfers: Transfers,
@@ -408,7 +408,8 @@ impl<S: Shard> Router<S> {
         &self,
         query: impl FnOnce(&Directory) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let failed = |error| Error::Unavailable(format!("cannot read the directory: {error}"));
+        let failed =
+            |error| Error::Unavailable(format!("cannot read the shard directory: {error}"));
         let read = self.root.read(|directory| (directory.history, query(directory)));
         let (history, answer) = read.await.map_err(failed)?;
         if history != self.root.status().term.history() {
@@ -423,7 +424,7 @@ impl<S: Shard> Router<S> {
             Ok(outcome) => Ok(outcome),
             Err(error) => {
                 let kind = if error.is_in_doubt() { Error::InDoubt } else { Error::Unavailable };
-                Err(kind(format!("cannot change the directory: {error}")))
+                Err(kind(format!("cannot change the shard directory: {error}")))
             }
         }
     }

@@ -77,7 +77,7 @@ impl<S: Shard> Router<S> {
         }
         if directory_step != DirectoryStep::Serve {
             return Err(Error::unavailable(
-                "the directory waits for a leader, or for a host to catch up; see the health",
+                "the shard directory waits for a leader, or for a host to catch up; see the health",
             ));
         }
         if earlier.iter().any(|plan| plan.lost != last.lost) {
@@ -245,7 +245,11 @@ impl<S: Shard> Router<S> {
             }
             DirectoryStep::Adopt(history) => {
                 let adopted = adopt_surveyed(surveys, history);
-                tracing::warn!(history, shards = adopted.shards.len(), "replacing the directory");
+                tracing::warn!(
+                    history,
+                    shards = adopted.shards.len(),
+                    "replacing the shard directory"
+                );
                 self.change(Change::Adopt(Box::new(adopted))).await.map(drop)
             }
         }
@@ -268,7 +272,7 @@ impl<S: Shard> Router<S> {
             return Err(Error::unavailable("the host has restarted meanwhile; call again"));
         }
         if status.quarantine.is_some() || status.needs_snapshot {
-            let reason = "its member of the directory cannot lead".to_owned();
+            let reason = "its member of the shard directory cannot lead".to_owned();
             return Err(Error::HostMissing(self.groups.host_id(), reason));
         }
         if !hosts.keys().all(|host| (NodeId(1)..=HOST_ID_MAX).contains(host)) {

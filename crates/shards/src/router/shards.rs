@@ -24,8 +24,8 @@ impl<S: Shard> Router<S> {
         self.read(move |directory| directory.shards.get(&name).map(|shard| shard.id)).await
     }
 
-    /// Founds a range here, fills it, gives it its replicas, and adds it to its creation. After any
-    /// failure, the group is garbage as soon as the creation has ended.
+    /// Bootstraps a range here, fills it, gives it its replicas, and adds it to its creation. After
+    /// any failure, the group is garbage as soon as the creation has ended.
     pub(super) async fn found(&self, shard: ShardId, contents: Contents) -> Result<Outcome, Error> {
         let (span, first, backup) = match contents {
             Contents::Empty(first) => (Span::default(), first, None),
@@ -93,7 +93,7 @@ impl<S: Shard> Router<S> {
     pub(super) async fn publish(&self, group: GroupId) -> Result<Served, Error> {
         let listed = self.read(move |own| own.ranges.contains_key(&group).then_some(own.last_id));
         let Some(epoch) = listed.await? else {
-            return Err(Error::unavailable("the directory does not list the range"));
+            return Err(Error::unavailable("the shard directory does not list the range"));
         };
         let range = self.groups.get(group).map_err(Error::unavailable)?;
         range.propose(RangeCommand::Publish(epoch)).await.map(|_| Served::Done).map_err(failed)

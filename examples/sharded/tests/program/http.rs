@@ -24,7 +24,7 @@ fn writes_swaps_and_scans_work_across_ranges() {
     let [peer, address, http] = [(); 3].map(|()| free.next().unwrap());
     let folder = tempfile::tempdir().unwrap();
     let line = format!(
-        "serve --exit-with-input --round-ms 100 --range-bytes 1 --id 1 --founders 1={peer} \
+        "serve --exit-with-input --round-ms 100 --range-bytes 1 --id 1 --initial-hosts 1={peer} \
          --address {address} --http {http} --data-dir"
     );
     let mut command = Command::new(env!("CARGO_BIN_EXE_sharded"));

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::Failure;
-use crate::hosts::{FOUNDERS, Hosts, LATER};
+use crate::hosts::{Hosts, INITIAL_HOSTS, LATER};
 
 /// No call may fail, however long the hosts take.
 const PATIENCE: Duration = Duration::from_secs(300);
@@ -32,8 +32,8 @@ async fn kills_lose_and_double_no_write_and_leave_no_orphan() -> Result<(), Fail
 }
 
 async fn run(hosts: &mut Hosts, rounds: u32) -> Result<(), Failure> {
-    FOUNDERS.into_iter().chain(LATER).try_for_each(|id| hosts.start(id))?;
-    let client = Client::new(FOUNDERS.map(|id| hosts.client(id))).with_timeout(PATIENCE);
+    INITIAL_HOSTS.into_iter().chain(LATER).try_for_each(|id| hosts.start(id))?;
+    let client = Client::new(INITIAL_HOSTS.map(|id| hosts.client(id))).with_timeout(PATIENCE);
     for id in LATER {
         client.add_host(NodeId(id), hosts.peer(id)).await?;
     }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use futures_util::future::try_join_all;
 use jangada::{Bytes, Config, Context, NodeId, StateMachine};
 use jangada_shards::driver::Blob;
-use jangada_shards::{Client, HostBuilder, QueryContext, Shard, Whole};
+use jangada_shards::{Client, QueryContext, Shard, ShardHostBuilder, SingleRange};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -32,7 +32,7 @@ impl StateMachine for Counter {
 }
 
 impl Shard for Counter {
-    type Layout = Whole;
+    type Layout = SingleRange;
     type Query = ();
     type Answer = u64;
 
@@ -51,7 +51,7 @@ pub(crate) fn run_shard_host(settings: &HostSettings<'_>) -> Result<(), BenchErr
     let peers =
         Config::builder(id, settings.directory).members(host_ids().map(|id| (id, for_peers(id))));
     block_on(async {
-        let host = HostBuilder::new(peers, for_clients(id)).start(Counter::default).await;
+        let host = ShardHostBuilder::new(peers, for_clients(id)).start(Counter::default).await;
         let _host = host.map_err(|error| failed("the host cannot start", error))?;
         let client = Client::<Counter>::new(host_ids().map(for_clients));
         let (tally, mut writers) = (Rc::new(Tally::default()), JoinSet::new());

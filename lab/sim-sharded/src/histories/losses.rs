@@ -100,7 +100,7 @@ pub fn command_that_a_forced_range_has_forgotten_stays_in_doubt() -> Result<(), 
         world.run_until("the range resumes", &|world| !world.checker.is_suspended(old))?;
         world.heal();
         let outcome = world.wait("the repeated write", &second)?;
-        let is_told = matches!(outcome, Err(Error::InDoubt(why)) if why.contains("been forced"));
+        let is_told = matches!(outcome, Err(Error::InDoubt(why)) if why.contains("has ended it"));
         world.expect(is_told, "the client learns that the force has left its command in doubt")
     })
 }

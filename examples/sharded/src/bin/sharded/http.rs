@@ -12,7 +12,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use jangada::NodeId;
 use jangada_sharded::{Command, Scan, Store, get, scan};
-use jangada_shards::{Error, Host, REQUEST_BYTES_MAX};
+use jangada_shards::{Error, REQUEST_BYTES_MAX, ShardHost};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -51,7 +51,7 @@ enum Call {
 #[derive(Deserialize)]
 struct Nullable(Option<String>);
 
-pub(crate) async fn serve(host: Arc<Host<Store>>, listener: TcpListener) {
+pub(crate) async fn serve(host: Arc<ShardHost<Store>>, listener: TcpListener) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(slot) = slots.clone().acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
@@ -73,7 +73,7 @@ pub(crate) async fn serve(host: Arc<Host<Store>>, listener: TcpListener) {
 }
 
 async fn respond(
-    host: Arc<Host<Store>>,
+    host: Arc<ShardHost<Store>>,
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let response = |status, kind, body: String| {
@@ -99,7 +99,7 @@ async fn respond(
     response(status, "application/json", format!("{body}\n"))
 }
 
-async fn call(host: &Host<Store>, call: Call) -> Result<Value, Error> {
+async fn call(host: &ShardHost<Store>, call: Call) -> Result<Value, Error> {
     let client = host.client();
     let write = |command| client.propose(SHARD, command);
     Ok(match call {

@@ -13,7 +13,7 @@ use crate::Failure;
 pub(super) type HostId = u64;
 
 /// The hosts that found the cluster.
-pub(super) const FOUNDERS: [HostId; 3] = [1, 2, 3];
+pub(super) const INITIAL_HOSTS: [HostId; 3] = [1, 2, 3];
 
 /// The hosts that join later.
 pub(super) const LATER: [HostId; 2] = [4, 5];
@@ -50,7 +50,7 @@ impl Hosts {
             (first..PORTS.end).chain(PORTS.start..first).map(|port| format!("127.0.0.1:{port}"));
         let mut free = all.filter(|address| TcpListener::bind(address).is_ok());
         let mut addresses = BTreeMap::new();
-        for id in FOUNDERS.into_iter().chain(LATER) {
+        for id in INITIAL_HOSTS.into_iter().chain(LATER) {
             let (client, peer) = free.next().zip(free.next()).ok_or("there is no free port")?;
             addresses.insert(id, Addresses { client, peer });
         }
@@ -63,11 +63,11 @@ impl Hosts {
         command.args(["serve", "--exit-with-input", "--id", &id.to_string()]);
         command.args(["--address", self.client(id)]).args(SETTINGS.split(' '));
         command.arg("--data-dir").arg(self.folder.path().join(id.to_string()));
-        if FOUNDERS.contains(&id) {
-            let founders = FOUNDERS.map(|id| format!("{id}={}", self.peer(id)));
-            command.args(["--founders", &founders.join(",")]);
+        if INITIAL_HOSTS.contains(&id) {
+            let initial_hosts = INITIAL_HOSTS.map(|id| format!("{id}={}", self.peer(id)));
+            command.args(["--initial-hosts", &initial_hosts.join(",")]);
         } else {
-            command.args(["--peer", self.peer(id), "--join", self.peer(FOUNDERS[0])]);
+            command.args(["--peer", self.peer(id), "--join", self.peer(INITIAL_HOSTS[0])]);
         }
         let log = File::create(self.folder.path().join(format!("{id}.log")))?;
         let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn()?;
@@ -126,6 +126,6 @@ impl Hosts {
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        FOUNDERS.into_iter().chain(LATER).for_each(|id| self.kill(id));
+        INITIAL_HOSTS.into_iter().chain(LATER).for_each(|id| self.kill(id));
     }
 }

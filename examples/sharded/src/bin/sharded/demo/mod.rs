@@ -17,7 +17,7 @@ use jangada_sim::history::History;
 use serde::Serialize;
 
 use crate::{Failure, SHARD, interrupted};
-use hosts::{FOUNDERS, HostId, Hosts, LATER};
+use hosts::{HostId, Hosts, INITIAL_HOSTS, LATER};
 use load::Load;
 
 /// The number of phases, which share the time equally.
@@ -122,7 +122,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
     let hosts = Hosts::new(std::env::current_exe()?)?;
     let mut demo = Demo {
         load: Load::new(),
-        client: Client::new(FOUNDERS.map(|id| hosts.client(id))).with_timeout(PATIENCE),
+        client: Client::new(INITIAL_HOSTS.map(|id| hosts.client(id))).with_timeout(PATIENCE),
         hosts,
         output: arguments.output,
         phase_time: Duration::from_secs(arguments.seconds) / PHASES,
@@ -148,14 +148,14 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
 
 impl Demo {
     async fn play(&mut self) -> Result<Summary, Failure> {
-        for id in FOUNDERS {
+        for id in INITIAL_HOSTS {
             self.hosts.start(id)?;
         }
         self.client.create(SHARD).await?;
         self.load.start(&self.client);
         (self.began, self.printed) = (Instant::now(), None);
         self.say("For each host: replicas/leaders, per cent of all load, per cent of all CPU.\n");
-        let hosts = FOUNDERS.iter().chain(&LATER).map(|id| format!("       host {id}"));
+        let hosts = INITIAL_HOSTS.iter().chain(&LATER).map(|id| format!("       host {id}"));
         self.say(&format!("  s req/s ranges{}", &hosts.collect::<String>()[2..]));
 
         self.say("-- Three hosts begin with one range, which splits.");
@@ -176,9 +176,9 @@ impl Demo {
         let hot = self.load.hot_keys();
         let last = self.phase("other hot keys", |health| is_spread(health, &hot)).await?;
 
-        // A founder also votes in the root group, so its loss is the harder one.
-        let founders = last.hosts.iter().filter(|host| FOUNDERS.contains(&host.id.0));
-        let victim = founders.max_by_key(|host| host.leaders).ok_or("no founder reports")?.id;
+        // An initial host also votes in the root group, so its loss is the harder one.
+        let initial = last.hosts.iter().filter(|host| INITIAL_HOSTS.contains(&host.id.0));
+        let victim = initial.max_by_key(|host| host.leaders).ok_or("no initial host reports")?.id;
         self.say(&format!("-- Host {victim} is killed, and its replicas are replaced."));
         self.hosts.kill(victim.0);
         let is_whole = |hosts: &[NodeId]| hosts.len() == 3 && !hosts.contains(&victim);
