@@ -18,6 +18,7 @@ use crate::lock;
 
 /// How long a connection may keep a client thread before it lets others run: some tens of small
 /// calls, which then share one write to the socket.
+#[cfg(any(test, feature = "http2"))]
 pub(crate) const TURN: Duration = Duration::from_micros(500);
 
 /// A connection counts as busy if it has run for this long without a pause: several small calls.
@@ -246,7 +247,7 @@ impl Share {
     ///
     /// A runtime takes its tasks in turn, so a client with a thousand busy connections would get a
     /// thousand turns to another's one, and a quiet client would wait for them all. So a connection
-    /// that is busy queues for its next [`TURN`], and only a few are ever ready to run.
+    /// that is busy queues for its next `TURN`, and only a few are ever ready to run.
     pub(super) async fn take_turns<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         let mut turn = None;
