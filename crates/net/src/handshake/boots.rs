@@ -1,8 +1,8 @@
 //! Tells a restart of a peer from a second copy of its data directory.
 //!
-//! Two rules do that. First, a member hears only the process that it finds when it dials the peer.
-//! Any other process that dials as that peer is a *rival*. The member then dials again, and the
-//! rival waits for the result:
+//! Two rules do that. First, a member *hears* a peer's process, that is, delivers its messages,
+//! only if that process answers when the member dials the peer. Any other process that dials as
+//! that peer is a *claimant*. The member then dials again, and the claimant waits for the result:
 //!
 //! ```text
 //!   restart   X has answered, Y dials, Y answers     Y is heard
@@ -25,9 +25,9 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-/// The most remembered rivals of one member, which bounds the memory per peer. Beyond it, the
+/// The most remembered claimants of one member, which bounds the memory per peer. Beyond it, the
 /// oldest is forgotten and has to be detected again.
-const RIVALS_MAX: usize = 8;
+const CLAIMANTS_MAX: usize = 8;
 
 /// One start of a member, as reported in its handshakes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -47,19 +47,19 @@ pub(super) enum Fork {
     Clone { here: SocketAddr, other: SocketAddr },
 }
 
-/// The moment at which a dial began, among the hellos of the peer's rivals.
+/// The moment at which a dial began, as the number of claimants that had dialled until then.
 ///
-/// Only an answer to a dial that began after a rival's hello shows that two processes have run at
-/// the same time. An earlier answer may be the last of a process that the rival has succeeded.
+/// Only an answer to a dial that began after a claimant's hello shows that two processes have run
+/// at the same time. An earlier answer may have been the last one before an ordinary restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DialStart(u64);
 
 /// A process that has dialled as the peer, but has not been found at the peer's address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Rival {
+struct Claimant {
     boot_id: u64,
     address: SocketAddr,
-    /// The number of rivals up to this one.
+    /// Its place in the order of arrival, from 1, for comparison with a [`DialStart`].
     number: u64,
     /// Where another process has answered since, which makes this one a clone.
     original: Option<SocketAddr>,
@@ -71,70 +71,102 @@ pub(super) struct BootHistory {
     /// The newest start that was heard.
     heard: Option<Boot>,
     /// The boot ID of the process that has answered last.
-    found: Option<u64>,
-    rivals: VecDeque<Rival>,
-    rivals_seen: u64,
+    last_answered: Option<u64>,
+    /// The remembered claimants, oldest first.
+    claimants: VecDeque<Claimant>,
+    /// How many claimants have ever dialled, including the forgotten ones.
+    claimants_seen: u64,
 }
 
 impl BootHistory {
     /// The history of a peer whose newest start was heard before this member's own restart.
     pub(super) fn remembered(boot: Boot) -> BootHistory {
-        BootHistory { heard: Some(boot), found: Some(boot.boot_id), ..BootHistory::default() }
+        BootHistory {
+            heard: Some(boot),
+            last_answered: Some(boot.boot_id),
+            ..BootHistory::default()
+        }
     }
 
     pub(super) fn heard(&self) -> Option<Boot> {
         self.heard
     }
 
+    /// Whether this process is the one that has last answered a dial.
     pub(super) fn is_found(&self, boot_id: u64) -> bool {
-        self.found == Some(boot_id)
+        self.last_answered == Some(boot_id)
     }
 
-    /// Whether a rival waits for the result of a dial.
+    /// Whether a claimant waits for the result of a dial.
     pub(super) fn is_contested(&self) -> bool {
-        self.rivals.iter().any(|rival| rival.original.is_none())
+        self.claimants.iter().any(|claimant| claimant.original.is_none())
     }
 
     pub(super) fn dial_start(&self) -> DialStart {
-        DialStart(self.rivals_seen)
+        DialStart(self.claimants_seen)
     }
 
     /// Why this start must be rejected, if it must.
     pub(super) fn fork_of(&self, boot: Boot) -> Option<Fork> {
-        let rival = self.rivals.iter().find(|rival| rival.boot_id == boot.boot_id);
-        if let Some(&Rival { address: here, original: Some(other), .. }) = rival {
+        let claimant = self.claimants.iter().find(|claimant| claimant.boot_id == boot.boot_id);
+        if let Some(&Claimant { address: here, original: Some(other), .. }) = claimant {
             return Some(Fork::Clone { here, other });
         }
-        let heard = self.heard.filter(|heard| heard.boot_id != boot.boot_id)?;
-        (boot.count > 0 && boot.count <= heard.count).then_some(Fork::OlderImage(heard.count))
+
+        let heard = self.heard?;
+        if heard.boot_id == boot.boot_id {
+            return None;
+        }
+        // Without a count there is nothing to compare.
+        if boot.count == 0 {
+            return None;
+        }
+        // A restart on the directory that was heard would have raised the count.
+        if boot.count <= heard.count {
+            return Some(Fork::OlderImage(heard.count));
+        }
+        None
     }
 
-    /// Records that a process has dialled from `address`.
+    /// Records that a process has dialled from `address`. An unknown one becomes a claimant.
     pub(super) fn dialled(&mut self, boot_id: u64, address: SocketAddr) {
-        if self.is_found(boot_id) || self.rivals.iter().any(|rival| rival.boot_id == boot_id) {
+        if self.is_found(boot_id)
+            || self.claimants.iter().any(|claimant| claimant.boot_id == boot_id)
+        {
             return;
         }
-        if self.rivals.len() == RIVALS_MAX {
-            self.rivals.pop_front();
+
+        if self.claimants.len() == CLAIMANTS_MAX {
+            self.claimants.pop_front();
         }
-        self.rivals_seen += 1;
-        self.rivals.push_back(Rival { boot_id, address, number: self.rivals_seen, original: None });
+        self.claimants_seen += 1;
+        self.claimants.push_back(Claimant {
+            boot_id,
+            address,
+            number: self.claimants_seen,
+            original: None,
+        });
     }
 
     /// Records that a process at `address` has answered a dial.
     pub(super) fn answered(&mut self, boot_id: u64, address: SocketAddr, began: DialStart) {
-        self.found = Some(boot_id);
-        self.rivals.retain(|rival| rival.boot_id != boot_id);
-        for rival in self.rivals.iter_mut().filter(|rival| rival.number <= began.0) {
-            rival.original = Some(address);
+        self.last_answered = Some(boot_id);
+        self.claimants.retain(|claimant| claimant.boot_id != boot_id);
+
+        // The claimants that had dialled before this dial began have run at the same time as the
+        // process that has answered. So they are clones.
+        for claimant in self.claimants.iter_mut().filter(|claimant| claimant.number <= began.0) {
+            claimant.original = Some(address);
         }
     }
 
     /// Records that the messages of a start are delivered from now on.
     pub(super) fn hear(&mut self, boot: Boot) {
-        // The hello may predate one of the same process with a raised count.
-        let earlier = self.heard.filter(|heard| heard.boot_id == boot.boot_id);
-        let count = earlier.map_or(boot.count, |heard| heard.count.max(boot.count));
+        // A process raises its count when it recovers, and an older hello may arrive after that.
+        let count = match self.heard {
+            Some(heard) if heard.boot_id == boot.boot_id => heard.count.max(boot.count),
+            _ => boot.count,
+        };
         self.heard = Some(Boot { count, ..boot });
     }
 }
@@ -165,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rival_is_a_clone_once_another_process_answers_a_later_dial() {
+    fn a_claimant_is_a_clone_once_another_process_answers_a_later_dial() {
         let mut history = BootHistory::remembered(ORIGINAL);
         let earlier = history.dial_start();
         history.dialled(NEXT.boot_id, at(2));
@@ -200,9 +232,9 @@ mod tests {
     }
 
     #[test]
-    fn the_remembered_rivals_are_bounded() {
+    fn the_remembered_claimants_are_bounded() {
         let mut history = BootHistory::default();
         (0..100).for_each(|boot_id| history.dialled(boot_id, at(2)));
-        assert_eq!(history.rivals.len(), RIVALS_MAX);
+        assert_eq!(history.claimants.len(), CLAIMANTS_MAX);
     }
 }

@@ -1,5 +1,9 @@
 //! What a member knows about one peer from their handshakes: whether it still has its original data
 //! directory, and whether its process is a copy.
+//!
+//! An *incarnation* identifies a data directory, and a *boot ID* one process that runs on it. The
+//! member *hears* a process, that is, delivers its messages, only once that process has answered a
+//! dial to the peer's address. A clone can dial too, but does not answer there (`boots.rs`).
 
 use std::net::SocketAddr;
 
@@ -72,12 +76,18 @@ impl KnownPeer {
     /// Records a hello from `here`. Returns what is known about its sender, for
     /// [`check_hello`](super::check_hello).
     pub fn known(&mut self, hello: &Hello, here: SocketAddr) -> Known {
-        if self.incarnation.is_some_and(|expected| expected != hello.incarnation) {
+        // The starts of another data directory say nothing about this one. `check_hello` rejects
+        // the dialer when it compares the incarnations.
+        if self.is_other_incarnation(hello.incarnation) {
             return Known::Member(self.incarnation);
         }
-        if hello.boots > 0 || hello.offer.is_some() {
+
+        // See `may_hear`: a dialer with neither a boot count nor a key need not answer a dial.
+        let must_answer_dial = hello.boots > 0 || hello.offer.is_some();
+        if must_answer_dial {
             self.boots.dialled(hello.boot_id, here);
         }
+
         match self.boots.fork_of(hello.boot()) {
             Some(Fork::OlderImage(boots)) => Known::OlderImage(boots),
             Some(Fork::Clone { here, other }) => Known::ClonedDirectory { here, other },
@@ -96,10 +106,12 @@ impl KnownPeer {
         at: SocketAddr,
         began: DialStart,
     ) -> Result<(), Refusal> {
-        self.incarnation.get_or_insert(peer.incarnation);
-        if self.incarnation == Some(peer.incarnation) {
+        let expected = *self.incarnation.get_or_insert(peer.incarnation);
+        if expected == peer.incarnation {
             self.boots.answered(peer.boot_id, at, began);
         }
+
+        // An acceptor is rejected for the same reasons as a dialer.
         self.may_hear(peer, own).map(drop)
     }
 
@@ -109,7 +121,7 @@ impl KnownPeer {
     /// # Errors
     /// The dialer is a copy, or its incarnation has changed.
     pub fn may_hear(&self, peer: &PeerIdentity, own: NodeId) -> Result<bool, Refusal> {
-        if self.incarnation.is_some_and(|expected| expected != peer.incarnation) {
+        if self.is_other_incarnation(peer.incarnation) {
             return Err(Refusal::incarnation(peer.member, own));
         }
         match self.boots.fork_of(peer.boot()) {
@@ -117,7 +129,8 @@ impl KnownPeer {
             Some(Fork::Clone { here, other }) => {
                 Err(Refusal::cloned(peer.member, here, other, own))
             }
-            None => Ok(self.is_found(peer.boot_id) || peer.boots == 0 && peer.key.is_none()),
+            None if peer.boots == 0 && peer.key.is_none() => Ok(true),
+            None => Ok(self.is_found(peer.boot_id)),
         }
     }
 
@@ -127,6 +140,13 @@ impl KnownPeer {
         let before = self.boot();
         self.incarnation.get_or_insert(peer.incarnation);
         self.boots.hear(peer.boot());
-        self.boot().filter(|boot| Some(*boot) != before)
+
+        let after = self.boot();
+        if after == before { None } else { after }
+    }
+
+    /// Whether another incarnation than this one is expected.
+    fn is_other_incarnation(&self, incarnation: u64) -> bool {
+        self.incarnation.is_some_and(|expected| expected != incarnation)
     }
 }

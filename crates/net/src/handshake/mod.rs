@@ -43,7 +43,7 @@ pub struct Identity {
     pub cluster: u64,
     /// The member ID.
     pub member: NodeId,
-    /// Identifies the life of the member's data directory.
+    /// Identifies the member's data directory. It changes if the directory is lost or emptied.
     pub incarnation: u64,
     /// Identifies the run of the member's process, so that peers can tell a restart from a
     /// reconnection.
@@ -100,8 +100,8 @@ impl PeerIdentity {
 pub enum Known {
     /// It is not a member of this cluster.
     Stranger,
-    /// Unknown. Its entry in the log may not have arrived here yet, so it is accepted if this
-    /// member can dial it.
+    /// The log does not list it, but its addition may not have arrived here yet. So it is accepted
+    /// if this member can dial it. The value is its first known incarnation, if any.
     Guest(Option<u64>),
     /// It was removed.
     Removed,
@@ -120,8 +120,9 @@ pub enum Known {
     Member(Option<u64>),
 }
 
-/// Decides whether to accept a dialer. `known` returns what the acceptor knows about it. A key in
-/// the hello was proven before.
+/// Decides whether the acceptor `identity` accepts a dialer. `known` returns what the acceptor
+/// knows about the dialer, and is called only if the hello is meant for this member. If the hello
+/// has a key, the caller must have verified the dialer's proof.
 ///
 /// # Errors
 /// The reason for the rejection.
@@ -130,6 +131,7 @@ pub fn check_hello(
     hello: &Hello,
     known: impl FnOnce(&Hello) -> Known,
 ) -> Result<PeerIdentity, Refusal> {
+    // The hello must come from another member of this cluster, and be meant for this one.
     if hello.cluster != identity.cluster {
         return Err(Refusal::cluster(hello.from, hello.cluster, identity));
     }
@@ -139,10 +141,14 @@ pub fn check_hello(
     if hello.to != identity.member {
         return Err(Refusal::wrong_member(hello.from, hello.to, identity));
     }
-    let knows_other_incarnation =
+
+    // Whether the dialer has met the acceptor with another data directory than its present one.
+    let acceptor_has_changed =
         hello.to_incarnation.is_some_and(|expected| expected != identity.incarnation);
-    let incarnation = match known(hello) {
+
+    let expected_of_dialer = match known(hello) {
         Known::Member(incarnation) => incarnation,
+        // The log does not list a guest, so only its hello can say where to dial it back.
         Known::Guest(incarnation) if !hello.addresses.is_empty() => incarnation,
         Known::Removed => return Err(Refusal::removed(hello.from, identity)),
         Known::Unproven => return Err(Refusal::unproven(hello.from, identity.member)),
@@ -152,19 +158,26 @@ pub fn check_hello(
         Known::ClonedDirectory { here, other } => {
             return Err(Refusal::cloned(hello.from, here, other, identity.member));
         }
-        Known::Guest(_) | Known::Stranger if knows_other_incarnation => {
+        // The acceptor may have lost its disk, and with it the knowledge of this member.
+        Known::Guest(_) | Known::Stranger if acceptor_has_changed => {
             return Err(Refusal::forgotten_member(hello.from, identity));
         }
         Known::Guest(_) | Known::Stranger => {
             return Err(Refusal::unknown_member(hello.from, identity));
         }
     };
-    if incarnation.is_some_and(|incarnation| incarnation != hello.incarnation) {
+
+    // A member with a new data directory has forgotten its votes and entries, so neither side may
+    // have changed its incarnation since the other has met it.
+    let dialer_has_changed =
+        expected_of_dialer.is_some_and(|expected| expected != hello.incarnation);
+    if dialer_has_changed {
         return Err(Refusal::wiped(hello.from, identity));
     }
-    if knows_other_incarnation {
+    if acceptor_has_changed {
         return Err(Refusal::incarnation(identity.member, hello.from));
     }
+
     let version = common_version((hello.oldest, hello.newest), (identity.oldest, identity.newest))
         .ok_or_else(|| Refusal::version(hello, identity))?;
     let class =
@@ -195,16 +208,18 @@ pub fn check_welcome(
     }
     let class =
         ConnectionClass::of(hello.class_number).ok_or_else(|| Refusal::class(hello, identity))?;
-    if reply.cluster != identity.cluster
-        || reply.member != hello.to
-        || reply.version < identity.oldest
-        || identity.newest < reply.version
-    {
+
+    let is_wanted_member = reply.cluster == identity.cluster && reply.member == hello.to;
+    let is_supported_version = (identity.oldest..=identity.newest).contains(&reply.version);
+    if !is_wanted_member || !is_supported_version {
         return Err(Refusal::welcome(hello.to));
     }
+
+    // An acceptor with a new data directory has forgotten its votes and entries.
     if hello.to_incarnation.is_some_and(|wanted| wanted != reply.incarnation) {
         return Err(Refusal::incarnation(hello.to, identity.member));
     }
+
     Ok(PeerIdentity {
         member: reply.member,
         incarnation: reply.incarnation,
@@ -220,7 +235,8 @@ pub fn check_welcome(
 /// The highest version in both ranges, each given as oldest and newest.
 #[must_use]
 pub fn common_version(one: (u16, u16), other: (u16, u16)) -> Option<u16> {
-    let (oldest, newest) = (one.0.max(other.0), one.1.min(other.1));
+    let oldest = one.0.max(other.0);
+    let newest = one.1.min(other.1);
     (oldest <= newest).then_some(newest)
 }
 

@@ -72,11 +72,13 @@ impl std::str::FromStr for PublicKey {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<PublicKey, Self::Err> {
-        // An empty string is not a valid number.
+        // A text of the wrong length becomes empty, which fails to parse below. There is no other
+        // way to make a `ParseIntError`.
         let digits = if text.len() == 2 * KEY_BYTES && text.is_ascii() { text } else { "" };
         let mut key = [0; KEY_BYTES];
         for (at, byte) in key.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(digits.get(2 * at..2 * at + 2).unwrap_or_default(), 16)?;
+            let pair = digits.get(2 * at..2 * at + 2).unwrap_or_default();
+            *byte = u8::from_str_radix(pair, 16)?;
         }
         Ok(PublicKey(key))
     }
@@ -127,17 +129,20 @@ impl PeerKey {
         self.public
     }
 
+    /// What the dialer puts into its hello, with a new random number.
     pub(crate) fn offer(&self) -> Offer {
         Offer { key: self.public, number: random() }
     }
 
     /// The acceptor's response to a hello, given as its bytes.
     pub(crate) fn challenge(&self, hello: &[u8]) -> Challenge {
-        let (key, number) = (self.public, random());
+        let key = self.public;
+        let number = random();
         let signature = self.sign(&statement(Side::Acceptor, hello, key, number));
         Challenge { key, number, signature }
     }
 
+    /// The dialer's encoded response to the `challenge` that its `hello` has drawn.
     pub(crate) fn prove(&self, hello: &[u8], challenge: &Challenge) -> Bytes {
         let signature = self.sign(&statement(Side::Dialer, hello, challenge.key, challenge.number));
         let mut out = start_with(PROOF_MAGIC, PROOF_BYTES);
@@ -174,7 +179,10 @@ impl Offer {
             return None;
         }
         let offer = Offer { key: PublicKey(take(&mut fields)), number: take(&mut fields) };
-        Some(offer).filter(|offer| offer.key.0 != [0; KEY_BYTES])
+        if offer.key.0 == [0; KEY_BYTES] {
+            return None;
+        }
+        Some(offer)
     }
 }
 
@@ -205,16 +213,20 @@ impl Challenge {
         let Some(mut fields) = split_record_of(CHALLENGE_MAGIC, bytes, CHALLENGE_BYTES)? else {
             return Ok(None);
         };
-        let (key, number) = (PublicKey(take(&mut fields)), take(&mut fields));
-        Ok(Some(Challenge { key, number, signature: take(&mut fields) }))
+        let key = PublicKey(take(&mut fields));
+        let number = take(&mut fields);
+        let signature = take(&mut fields);
+        Ok(Some(Challenge { key, number, signature }))
     }
 
+    /// The dialer's check: whether the acceptor has signed this `hello` with the challenge's key.
     pub(crate) fn is_proven(&self, hello: &[u8]) -> bool {
         let statement = statement(Side::Acceptor, hello, self.key, self.number);
         is_signed(self.key, &statement, &self.signature)
     }
 
-    /// Consumes the proof and returns whether it proves `key`; `None` when more bytes are needed.
+    /// The acceptor's check: consumes the proof from `bytes`, and returns whether the dialer has
+    /// signed its `hello` and this challenge with `key`. `None` when more bytes are needed.
     pub(crate) fn verify_proof(
         &self,
         hello: &[u8],

@@ -85,10 +85,13 @@ impl Advertised {
 pub fn checksum_of(addresses: &[String]) -> u32 {
     let mut sorted: Vec<&String> = addresses.iter().collect();
     sorted.sort_unstable();
-    let add = |crc, address: &String| {
-        crc32c::crc32c_append(crc32c::crc32c_append(crc, address.as_bytes()), b"\n")
-    };
-    sorted.into_iter().fold(0, add).max(1)
+
+    let mut crc = 0;
+    for address in sorted {
+        crc = crc32c::crc32c_append(crc, address.as_bytes());
+        crc = crc32c::crc32c_append(crc, b"\n");
+    }
+    crc.max(1)
 }
 
 /// The acceptor's response: a welcome (code 0) or a rejection.
@@ -176,19 +179,27 @@ impl Hello {
         let Some(mut fields) = split_record(bytes, HELLO_BYTES)? else {
             return Ok(None);
         };
-        let (oldest, newest) = (fields.get_u16_le(), fields.get_u16_le());
+
+        // The shortest hello has these fields, so reading them cannot fail.
+        let oldest = fields.get_u16_le();
+        let newest = fields.get_u16_le();
         let class_number = fields.get_u8();
         let has_incarnation = fields.get_u8() & 1 == 1;
         let cluster = fields.get_u64_le();
-        let (from, to) = (NodeId(fields.get_u64_le()), NodeId(fields.get_u64_le()));
-        let (incarnation, boot_id) = (fields.get_u64_le(), fields.get_u64_le());
+        let from = NodeId(fields.get_u64_le());
+        let to = NodeId(fields.get_u64_le());
+        let incarnation = fields.get_u64_le();
+        let boot_id = fields.get_u64_le();
         let wanted = fields.get_u64_le();
         let to_incarnation = has_incarnation.then_some(wanted);
-        let (level, length) = (fields.get_u16_le(), usize::from(fields.get_u16_le()));
+        let level = fields.get_u16_le();
+        let addresses_bytes = usize::from(fields.get_u16_le());
         let boots = fields.get_u32_le();
-        let addresses = fields.get(..length).and_then(decode_addresses);
-        let addresses = addresses.ok_or(RecordError::Addresses)?;
-        fields.advance(length);
+
+        // From here on, the position depends on a length that the other side has chosen.
+        let encoded = fields.get(..addresses_bytes).ok_or(RecordError::Addresses)?;
+        let addresses = decode_addresses(encoded).ok_or(RecordError::Addresses)?;
+        fields.advance(addresses_bytes);
         let replaces = fields.try_get_u32_le().map_err(|_| RecordError::Addresses)?;
         let offer = Offer::decode(&fields);
         Ok(Some(Hello {
@@ -274,16 +285,22 @@ impl Reply {
         let Some(mut fields) = split_record(bytes, REPLY_BYTES)? else {
             return Ok(None);
         };
+
+        // The shortest reply has these fields, so reading them cannot fail.
         let code = fields.get_u8();
         fields.advance(1);
         let version = fields.get_u16_le();
-        let (oldest, newest) = (fields.get_u16_le(), fields.get_u16_le());
+        let oldest = fields.get_u16_le();
+        let newest = fields.get_u16_le();
         let cluster = fields.get_u64_le();
         let member = NodeId(fields.get_u64_le());
-        let (incarnation, boot_id) = (fields.get_u64_le(), fields.get_u64_le());
+        let incarnation = fields.get_u64_le();
+        let boot_id = fields.get_u64_le();
         let length = usize::from(fields.get_u16_le());
         let level = fields.get_u16_le();
         fields.advance(2);
+
+        // From here on, the position depends on a length that the other side has chosen.
         if fields.len() < length {
             return Err(RecordError::Description);
         }
@@ -340,10 +357,13 @@ pub(crate) fn split_record_of(
     bytes: &mut BytesMut,
     bytes_min: usize,
 ) -> Result<Option<Bytes>, RecordError> {
-    let magic = bytes.len().min(MAGIC.len());
-    if bytes[..magic] != wanted[..magic] {
+    let arrived = bytes.len().min(MAGIC.len());
+    if bytes[..arrived] != wanted[..arrived] {
         return Err(RecordError::Magic);
     }
+
+    // The length counts the whole record. It is checked before the rest is awaited, so that a
+    // stranger cannot make this side buffer much.
     if bytes.len() < MAGIC.len() + 2 {
         return Ok(None);
     }
@@ -354,6 +374,7 @@ pub(crate) fn split_record_of(
     if bytes.len() < usize::from(length) {
         return Ok(None);
     }
+
     let mut record = bytes.split_to(usize::from(length)).freeze();
     let crc = record.split_off(record.len() - 4);
     if crc32c::crc32c(&record).to_le_bytes() != crc[..] {

@@ -123,15 +123,16 @@ impl RefusalCode {
 
 impl Refusal {
     pub(super) fn cluster(dialer: NodeId, cluster: u64, acceptor: &Identity) -> Refusal {
-        let (member, own) = (acceptor.member, acceptor.cluster);
+        let member = acceptor.member;
+        let own = acceptor.cluster;
         Refusal {
             code: RefusalCode::Cluster,
             description: format!(
                 "member {dialer} of cluster {cluster:x} dialled member {member} of cluster \
                  {own:x}; check the peer addresses, and that all members were started with the \
-                 same founders and cluster ID or token; after a restore, every member must have \
-                 been restored from the same file; if a new member was first started as a \
-                 founder, empty its data directory and let it join"
+                 same initial members and cluster ID or token; after a restore, every member must \
+                 have been restored from the same file; if a new member was first started as an \
+                 initial member, empty its data directory and let it join"
             ),
         }
     }
@@ -180,8 +181,8 @@ impl Refusal {
             code: RefusalCode::UnknownMember,
             description: format!(
                 "member {member} does not know member {dialer}, which claims to have met it with \
-                 another data directory; if member {member} has lost its disk, it runs a SECOND CLUSTER: stop \
-                 it now, remove it, and add it again with an empty data directory"
+                 another data directory; if member {member} has lost its disk, this is a \
+                 SPLIT BRAIN: stop it now, remove it, and add it again with an empty data directory"
             ),
         }
     }
@@ -200,12 +201,12 @@ impl Refusal {
     }
 
     /// One side has not proven its key. `claimed` is the member ID that this side claims, and
-    /// `witness` is the other side.
-    pub(crate) fn unproven(claimed: NodeId, witness: NodeId) -> Refusal {
+    /// `peer` is the other side.
+    pub(crate) fn unproven(claimed: NodeId, peer: NodeId) -> Refusal {
         Refusal {
             code: RefusalCode::Unproven,
             description: format!(
-                "what runs as member {claimed} has not proven to member {witness} that it is that \
+                "what runs as member {claimed} has not proven to member {peer} that it is that \
                  member; if it is, put back the file peer-key of its log's directory; if that is \
                  lost, replace the member (or, in the server, start the others with \
                  --peer-proof=false); if it is not that member, restrict access to the peer port"
@@ -213,44 +214,46 @@ impl Refusal {
         }
     }
 
-    /// Like [`Refusal::incarnation`], for the member that has changed.
+    /// Like [`Refusal::incarnation`], but sent to the member that has changed. Its code is final.
     pub(super) fn wiped(dialer: NodeId, acceptor: &Identity) -> Refusal {
         Refusal { code: RefusalCode::Wiped, ..Refusal::incarnation(dialer, acceptor.member) }
     }
 
-    pub(crate) fn incarnation(changed: NodeId, witness: NodeId) -> Refusal {
+    /// The member `changed` has another data directory than when `peer` met it.
+    pub(crate) fn incarnation(changed: NodeId, peer: NodeId) -> Refusal {
         Refusal {
             code: RefusalCode::Incarnation,
             description: format!(
-                "member {witness} met member {changed} with another data directory before; give \
+                "member {peer} met member {changed} with another data directory before; give \
                  member {changed} its data directory back, or remove it from the cluster and add \
-                 it as a new member; if several members have lost their data, they may run a \
-                 SECOND CLUSTER: stop them, and keep the data of member {witness}"
+                 it as a new member; if several members have lost their data, this may be a \
+                 SPLIT BRAIN: stop them, and keep the data of member {peer}"
             ),
         }
     }
 
-    pub(super) fn older_image(member: NodeId, boots: u32, witness: NodeId) -> Refusal {
+    /// `peer` has met a start of `member` with the count `boots`, which its data directory lacks.
+    pub(super) fn older_image(member: NodeId, boots: u32, peer: NodeId) -> Refusal {
         Refusal {
             code: RefusalCode::OlderImage { boots },
             description: format!(
-                "member {member} runs on an older copy of its data directory: member {witness} has \
+                "member {member} runs on an older copy of its data directory: member {peer} has \
                  met a later state of it; it is accepted once it has begun to recover"
             ),
         }
     }
 
-    /// Rejects the clone at `here`, whose original `witness` has met at `other`.
+    /// Rejects the clone at `here`, whose original `peer` has met at `other`.
     pub(super) fn cloned(
         member: NodeId,
         here: SocketAddr,
         other: SocketAddr,
-        witness: NodeId,
+        peer: NodeId,
     ) -> Refusal {
         Refusal {
             code: RefusalCode::ClonedDirectory,
             description: format!(
-                "member {member} at {here} runs on a clone of its data directory: member {witness} \
+                "member {member} at {here} runs on a clone of its data directory: member {peer} \
                  has met another process of it at {other}, which runs at the same time; stop the \
                  clone, and keep its data until the cluster is healthy without it"
             ),
