@@ -178,7 +178,7 @@ fn continuous_backups_outlast_their_leader_and_undo_a_write_only_once() {
 }
 
 #[test]
-fn a_damaged_backup_founds_no_cluster_and_a_standby_keeps_its_revisions() {
+fn a_damaged_backup_bootstraps_no_cluster_and_a_standby_keeps_its_revisions() {
     run(LIMIT, async {
         let mut source = start(scheduled(Plan::new(Program::Jangada, 1))).await;
         let revision = put_and_back_up(&source, 0, "a").await;
@@ -204,7 +204,7 @@ fn a_damaged_backup_founds_no_cluster_and_a_standby_keeps_its_revisions() {
 }
 
 #[test]
-fn a_folder_that_is_missing_mistyped_or_without_manifests_founds_no_empty_cluster() {
+fn a_folder_that_is_missing_mistyped_or_without_manifests_bootstraps_no_empty_cluster() {
     run(LIMIT, async {
         let mut cluster = scheduled(Plan::joining(1)).prepare();
         let home = cluster.home().to_owned();

@@ -1,4 +1,4 @@
-//! Members that found, join and rejoin their cluster by themselves (`docs/operating/joining.md`).
+//! Members that bootstrap, join and rejoin a cluster by themselves (`docs/operating/joining.md`).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -80,7 +80,7 @@ impl Writers {
 }
 
 #[test]
-fn a_cluster_is_founded_only_when_every_member_has_proven_to_be_empty() {
+fn a_cluster_is_bootstrapped_only_when_every_member_has_proven_to_be_empty() {
     run(LIMIT, async {
         let mut cluster = Plan::joining(3).prepare();
         cluster.start(0);
@@ -115,7 +115,7 @@ fn a_server_that_has_lost_its_data_or_was_removed_becomes_a_new_member() {
         let writers = Writers::start(&cluster);
         writers.assert_nothing_is_lost(&cluster, 1).await;
 
-        // The founder, which finds a cluster this time. An impostor in its place changes nothing.
+        // The initial member now finds a cluster. An impostor in its place changes nothing.
         cluster.wipe(0).await;
         std::fs::write(cluster.home().join("other"), "another cluster's secret").unwrap();
         cluster.start_with(0, &["--cluster-secret-file=other"]);
@@ -203,7 +203,7 @@ fn without_a_majority_the_servers_wait_until_an_operator_forces_a_new_cluster() 
             ids.push(settled(&cluster, 3).await);
         }
         assert!(ids.iter().all(|later| *later == ids[0]));
-        let forced = r#"jangada_cluster_events_total{event="force"}"#;
+        let forced = r#"jangada_cluster_events_total{event="forced_recovery"}"#;
         assert_eq!(
             [cluster.metric(2, forced).await, cluster.metric(1, forced).await],
             [Some(1), Some(0)]
@@ -262,7 +262,7 @@ fn a_removed_member_that_has_gone_on_alone_reports_the_other_history() {
         cluster.start(0);
         until(async || cluster.client(0).put_key("alone", "1").await.ok()).await;
         added.into_iter().for_each(|member| cluster.start(member));
-        cluster.process(0).logged("sighted a second cluster").await;
+        cluster.process(0).logged("split brain detected").await;
         until(async || data.join("member.former").exists().then_some(())).await;
     });
 }
@@ -279,7 +279,7 @@ fn a_server_with_the_data_of_another_cluster_keeps_it_and_both_sides_say_so() {
         let data = cluster.members[0].data.clone();
         copy(&other.members[0].data, &data);
         cluster.start(0);
-        waits_because(&cluster, 0, "there are two clusters").await;
+        waits_because(&cluster, 0, "split brain:").await;
         for member in [0, 1] {
             let seen = async || cluster.metric(member, "jangada_other_clusters_seen").await;
             until(async || seen().await.filter(|servers| *servers == 1)).await;

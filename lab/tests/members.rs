@@ -679,7 +679,7 @@ fn a_clone_is_reported_in_the_logs_of_all_members() {
 }
 
 #[test]
-fn a_first_member_that_lost_its_disk_is_reported_as_a_second_cluster() {
+fn a_first_member_that_lost_its_disk_is_reported_as_a_split_brain() {
     run(LIMIT, async {
         let mut cluster = Plan::new(Program::Jangada, 1).start().await;
         let second = cluster.lay_out();
@@ -687,12 +687,12 @@ fn a_first_member_that_lost_its_disk_is_reported_as_a_second_cluster() {
         cluster.ready(second).await;
         lose(&mut cluster, 0).await;
         cluster.start(0);
-        cluster.process(0).logged("SECOND CLUSTER").await;
+        cluster.process(0).logged("SPLIT BRAIN").await;
     });
 }
 
 #[test]
-fn two_members_that_lost_their_disks_are_reported_as_a_second_cluster() {
+fn two_members_that_lost_their_disks_are_reported_as_a_split_brain() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
         cluster.client(2).put_key("kept", "yes").await.expect("a healthy cluster");
@@ -704,7 +704,7 @@ fn two_members_that_lost_their_disks_are_reported_as_a_second_cluster() {
         cluster.ready(0).await;
         cluster.start(2);
         for member in 0..3 {
-            cluster.process(member).logged("SECOND CLUSTER").await;
+            cluster.process(member).logged("SPLIT BRAIN").await;
         }
     });
 }

@@ -26,8 +26,8 @@ mutants:
   prints: or its clone ends
   edits:
   - file: crates/net/src/handshake/boots.rs
-    before: rival.original = Some(address);
-    after: "rival.original.take_if(|other| *other == address);"
+    before: claimant.original = Some(address);
+    after: "claimant.original.take_if(|other| *other == address);"
 
 - name: corrupt_alarm_refuses_reads
   bug: The alarm CORRUPT of one member makes healthy members refuse reads
@@ -217,13 +217,13 @@ mutants:
     after: Err(_) => self.admit_one(leader, members, (server, 1), details).await,
 
 - name: silent_server_counts_as_empty
-  bug: A server without data founds a second cluster while the members are down
+  bug: A server without data bootstraps a second cluster while the members are down
   find: jangada sim --seed 0 --seeds 1000 --world joining --seconds 2
-  prints: all declared servers are empty at a founding
+  prints: all declared servers are empty at a bootstrap
   edits:
-  - file: crates/ops/src/joining/founding.rs
-    before: Founders::All => voters.clone().count(),
-    after: Founders::All => 1,
+  - file: crates/ops/src/joining/bootstrap.rs
+    before: BootstrapQuorum::All => self.voter_count(),
+    after: BootstrapQuorum::All => 1,
 
 - name: older_image_goes_on_alone
   bug: A volume from before the cluster grew goes on alone under the same cluster ID
@@ -231,9 +231,8 @@ mutants:
   prints: a cluster has one history
   edits:
   - file: crates/ops/src/joining/watch.rs
-    before: "*share < declaration.voters().count() && *share <= theirs"
-    after: >-
-      *share < declaration.voters().count() && *share <= theirs && history.cluster != own.cluster
+    before: if share > other_share {
+    after: if share > other_share || history.cluster == own.cluster {
 
 - name: former_member_is_never_told
   bug: A kept volume returns after its peers were replaced, and nobody tells its member
@@ -244,21 +243,21 @@ mutants:
     before: Relation::HasRemoved => Finding::Removed,
     after: Relation::HasRemoved => Finding::Nothing,
 
-- name: visited_servers_found_a_cluster
-  bug: All declared servers change at once, and the new ones found a cluster while the old visit them
+- name: visited_servers_bootstrap
+  bug: All declared servers change at once, and the new ones bootstrap a cluster while the old visit them
   find: jangada sim --seed 0 --seeds 1000 --world joining --seconds 2
-  prints: nothing is founded in contact with a cluster
+  prints: nothing is bootstrapped in contact with a cluster
   edits:
-  - file: crates/ops/src/joining/founding.rs
+  - file: crates/ops/src/joining/bootstrap.rs
     before: Some(member) = visitor.clone()
     after: Some(member) = visitor.clone().filter(|_| false)
 
-- name: first_server_founds_again
-  bug: The first server of a grown ensemble loses its disk, and founds an empty one from its old file
+- name: first_server_bootstraps_again
+  bug: The first server of a grown ensemble loses its disk, and bootstraps an empty one from its old file
   find: jangada sim --seed 0 --seeds 1000 --world ensemble
-  prints: nothing is founded in contact with a cluster
+  prints: nothing is bootstrapped in contact with a cluster
   edits:
-  - file: crates/ops/src/joining/founding.rs
+  - file: crates/ops/src/joining/bootstrap.rs
     before: self.own.declaration.0.is_empty()
     after: (self.own.declaration.0.len() <= 1)
 
@@ -268,18 +267,17 @@ mutants:
   prints: a contested member takes no writes
   edits:
   - file: crates/ops/src/joining/watch.rs
-    before: "*share < declaration.voters().count() && *share <= theirs"
-    after: >-
-      *share < declaration.voters().count() && *share <= theirs && history.cluster == own.cluster
+    before: if share > other_share {
+    after: if share > other_share || history.cluster != own.cluster {
 
 - name: move_counts_empty_servers
   bug: A server without files counts towards the majority that moves from ZooKeeper
   find: jangada sim --seed 0 --seeds 1000 --world move
   prints: no server is refused without a cause
   edits:
-  - file: crates/ops/src/joining/founding.rs
-    before: "witnesses.count() < needed"
-    after: "witnesses.count() < 1"
+  - file: crates/ops/src/joining/bootstrap.rs
+    before: "with_files.count() < needed"
+    after: "with_files.count() < 1"
 
 - name: move_ignores_logs_beside_snapshots
   bug: A move looks for ZooKeeper's logs only in dataLogDir
@@ -296,8 +294,8 @@ mutants:
   prints: a server with newer data does not join
   edits:
   - file: crates/zookeeper/src/member/moving.rs
-    before: "origin.surplus_of(*own) == Surplus::Writes"
-    after: "origin.surplus_of(*own) == Surplus::Writes && false"
+    before: "origin.surplus_of(own) == Surplus::Writes"
+    after: "origin.surplus_of(own) == Surplus::Writes && false"
 
 - name: first_tree_has_one_sender
   bug: Nobody takes over when the sender of the first tree fails
@@ -400,8 +398,8 @@ mutants:
   prints: only an image is taken for one
   edits:
   - file: crates/net/src/transport/peer_table.rs
-    before: reception.declares(address)
-    after: reception.declares(address) || true
+    before: handler.declares(address)
+    after: handler.declares(address) || true
 
 - name: lagging_member_knows_no_peer
   bug: A member whose peers were all replaced in its absence refuses their successors for ever
@@ -409,8 +407,8 @@ mutants:
   prints: the cluster settles
   edits:
   - file: crates/ops/src/joining/watch.rs
-    before: self.reception.vouch_for(server, history.member);
-    after: self.reception.vouch_for(server, 0);
+    before: self.handler.vouch_for(server, history.member);
+    after: self.handler.vouch_for(server, 0);
 
 - name: new_member_forgets_its_admission
   bug: A new member restarts before it has any entry, and refuses its leader for ever

@@ -51,7 +51,7 @@ type Nonce = [u8; 16];
 
 /// A server's side of the visits that it receives. The methods run on the member's event thread, so
 /// they must not block.
-pub trait Reception: Send + Sync {
+pub trait Handler: Send + Sync {
     /// Whether the operator has declared a server at this peer address.
     fn declares(&self, address: &str) -> bool;
 
@@ -78,7 +78,7 @@ pub struct Visits {
     /// Checks the visitors.
     pub credentials: Credentials,
     /// Responds to them.
-    pub reception: Arc<dyn Reception>,
+    pub handler: Arc<dyn Handler>,
 }
 
 impl std::fmt::Debug for Credentials {
@@ -116,9 +116,9 @@ impl Credentials {
         stream.write_all(&OPENING)?;
         stream.flush()?;
         let mut said = vec![0; OPENING.len() + size_of::<Nonce>()];
-        stream.read_exact(&mut said).map_err(closed(NO_RECEPTION))?;
+        stream.read_exact(&mut said).map_err(closed(NO_HANDLER))?;
         if !said.starts_with(&OPENING) {
-            return Err(io::Error::other(NO_RECEPTION));
+            return Err(io::Error::other(NO_HANDLER));
         }
         stream.write_all(&self.sign(&mut said, &[&random()?, request].concat()))?;
         stream.flush()?;
@@ -148,7 +148,7 @@ impl Credentials {
     }
 }
 
-const NO_RECEPTION: &str = "what listens there does not join by itself";
+const NO_HANDLER: &str = "what listens there does not join by itself";
 const UNPROVEN: &str = "the server there has another cluster secret, or has just stopped";
 
 impl Visits {
@@ -210,7 +210,7 @@ impl Visits {
         stream.read_exact(&mut length).await.ok()?;
         stream.take(bytes_after(length) as u64).read_to_end(&mut message).await.ok()?;
         let request = self.credentials.verify(&mut said, &message)?.get(size_of::<Nonce>()..)?;
-        let response = self.reception.receive(request)?;
+        let response = self.handler.receive(request)?;
         stream.write_all(&self.credentials.sign(&mut said, &response)).await.ok()?;
         stream.shutdown().await.ok()
     }
@@ -241,7 +241,7 @@ mod tests {
     #[derive(Default)]
     struct Echo(Mutex<Vec<Vec<u8>>>);
 
-    impl Reception for Echo {
+    impl Handler for Echo {
         fn declares(&self, _: &str) -> bool {
             false
         }
@@ -268,7 +268,7 @@ mod tests {
         let address = format!("http://{}", socket.local_addr().expect("it is bound"));
         let echo = Arc::new(Echo::default());
         let credentials = Credentials::new(None, b"secret");
-        let visits = Visits { credentials, reception: echo.clone() };
+        let visits = Visits { credentials, handler: echo.clone() };
         let visitor = move || {
             let visit = |secret: &str| {
                 let credentials = Credentials::new(None, secret.as_bytes());

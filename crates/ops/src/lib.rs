@@ -9,7 +9,7 @@
 //! - [`Application`] is all that this crate knows of the replicated state.
 //! - [`cluster_tasks`] and [`LeaderCallRouter`] are the tasks that take part in decisions, and so
 //!   also run in the simulator. [`spawn_monitors`] starts those that measure and log.
-//! - [`joining`] founds, repairs and resizes a cluster whose servers only declare its members.
+//! - [`joining`] bootstraps, repairs and resizes a cluster whose servers only declare its members.
 //! - [`backup`] stores, verifies and prunes backups.
 //! - [`audit`] writes the lines in which a front says who has changed what, and [`traces`] sends
 //!   where the time of its calls goes.

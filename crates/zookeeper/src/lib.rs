@@ -13,7 +13,7 @@
 //! | `machine` | the state machine that the library drives | its trait |
 //! | `import` | ZooKeeper's folders, snapshots and log | files, through a trait |
 //! | `config` | `zoo.cfg` | files |
-//! | `member` | founding, joining, and the tasks beside the clients | yes |
+//! | `member` | bootstrap, joining, and the tasks beside the clients | yes |
 //! | `front` | the sockets of clients, the four-letter words, HTTP | yes |
 //! | `server` | start and stop: [`run`] | yes |
 
@@ -40,11 +40,11 @@ pub use member::hand_back::{HandBack, hand_back};
 pub use member::servers::mode_of;
 pub use server::run;
 
-/// How ZooKeeper's servers found and change their ensemble, without sockets or files, so that the
-/// simulator can run it.
+/// How ZooKeeper's servers bootstrap and change their ensemble, without sockets or files, so that
+/// the simulator can run it.
 pub mod joining {
     pub use crate::ensemble::{Ensemble, ServerId};
-    pub use crate::member::founding::{Terms, found};
+    pub use crate::member::bootstrap::{Terms, bootstrap};
     pub use crate::member::roster::{HasEnsemble, Roster};
     pub use crate::member::server_of;
     pub use crate::member::servers::{POLICY, Servers};

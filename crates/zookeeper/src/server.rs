@@ -21,7 +21,7 @@ use jangada::net::{ConnectionClass, Peer, PeerListener};
 use jangada::raw::{self, Inbox, Opened, PeerTransport, QueueFull};
 use jangada_listen::{ConnectionSlot, Limiter, Limits, Security, Server, ShutdownSignal};
 use jangada_ops::audit::AuditLog;
-use jangada_ops::joining::{ExitCause, Holdings, IfRemoved, NextStep, Rival, Source};
+use jangada_ops::joining::{ExitCause, IfRemoved, LocalData, NextStep, OtherCluster, Source};
 use jangada_ops::{
     LeaderCallRouter, LocalMember, LocalMemberOptions, Metrics, Monitored, Signals, Spawn, Startup,
     TokioRuntime, cluster_tasks,
@@ -60,8 +60,8 @@ const HEARTBEATS: u64 = 10;
 enum Next {
     Exit,
     Restart,
-    /// It keeps its data and serves nobody, until this rival has gone.
-    StandBy(Box<Rival>),
+    /// It keeps its data and serves nobody, until this other cluster has gone.
+    StandBy(Box<OtherCluster>),
 }
 
 /// What outlives the runs of a server.
@@ -115,13 +115,13 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         clients: clients.handle().clone(),
         limits,
     };
-    let mut rival = None;
+    let mut other_cluster = None;
     let ended = loop {
-        let run = run_once(config.clone(), &process, rival.take(), &mut signals);
+        let run = run_once(config.clone(), &process, other_cluster.take(), &mut signals);
         // Dropping the `LocalSet` drops the run's tasks, which closes their ports.
         match LocalSet::new().block_on(&runtime, run) {
             Ok(Next::Restart) => {}
-            Ok(Next::StandBy(other)) => rival = Some(other),
+            Ok(Next::StandBy(other)) => other_cluster = Some(other),
             ended => break ended.map(drop),
         }
         config.force_new_cluster = false;
@@ -135,11 +135,11 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
 }
 
 /// Runs the server once: opens the ports, waits for an admission if the server has no data, and
-/// then runs the member until it stops. With a `rival`, it only stands by.
+/// then runs the member until it stops. With an `other_cluster`, it only stands by.
 async fn run_once(
     mut config: Config,
     process: &Process,
-    rival: Option<Box<Rival>>,
+    other_cluster: Option<Box<OtherCluster>>,
     signals: &mut Signals,
 ) -> Result<Next, RunError> {
     let Process { folder, servers, .. } = process;
@@ -158,7 +158,7 @@ async fn run_once(
         node_metrics: OnceLock::new(),
         config,
     });
-    context.metrics.journal.get_or_init(|| Arc::clone(servers.joiner.reception().journal()));
+    context.metrics.journal.get_or_init(|| Arc::clone(servers.joiner.visit_handler().journal()));
     let config = &context.config;
     // Check that the peer port is free, but close it again until this server is a member. Otherwise
     // the others could mistake a newcomer for the member that used to run here.
@@ -173,8 +173,8 @@ async fn run_once(
     let copy = election_port.as_ref().map(Socket::try_clone).transpose()?;
     let visits = servers.joiner.visits();
     let waiting = async {
-        match (rival, identity) {
-            (Some(rival), _) => servers.joiner.stand_by(&rival).await,
+        match (other_cluster, identity) {
+            (Some(other_cluster), _) => servers.joiner.stand_by(&other_cluster).await,
             (None, Some(identity)) => return Ok(Some((identity, None))),
             (None, None) => return join(config, process).await.map(Some),
         }
@@ -197,13 +197,13 @@ async fn run_once(
     next
 }
 
-/// Waits as a newcomer until this server is admitted or has founded a cluster, and saves its
+/// Waits as a newcomer until this server is admitted or has bootstrapped a cluster, and saves its
 /// identity. Returns what [`arrive`] does.
 async fn join(
     config: &Config,
     Process { folder, files, zookeeper, servers, .. }: &Process,
 ) -> Result<(Identity, Option<FirstTree>), RunError> {
-    let holdings = || Holdings {
+    let local_data = || LocalData {
         source: if config.restore_from.is_some() { Source::Backup } else { Source::Empty },
         is_reading: false,
         has_old_data: folder.has_former_data(),
@@ -211,8 +211,8 @@ async fn join(
         never_starts_empty: (!config.may_start_empty || zookeeper.is_fenced())
             && !config.data_dir.join(INITIALIZE).exists(),
     };
-    let (identity, tree) = arrive(servers, &config.ensemble, zookeeper, holdings).await?;
-    if !identity.terms.is_founder
+    let (identity, tree) = arrive(servers, &config.ensemble, zookeeper, local_data).await?;
+    if !identity.terms.is_initial_member
         && servers.follows_reconfigs(&config.ensemble, identity.ensemble())
     {
         files.update(config.id, identity.ensemble());
@@ -272,8 +272,8 @@ async fn run_member(
     let mut member = spawn_local(opened.run());
     spawn_tasks(context)?;
     let duties = async {
-        if let Err(verdict) = servers.joiner.check_start(context.member()).await {
-            return Ok(Some(verdict));
+        if let Err(stop_cause) = servers.joiner.check_start(context.member()).await {
+            return Ok(Some(stop_cause));
         }
         context.is_checked.store(true, Ordering::Relaxed);
         spawn(context, async |context| {
@@ -282,19 +282,19 @@ async fn run_member(
         });
         serve(ports, process, &identity, tree).await.map(|()| None)
     };
-    let (mut verdict, mut next) = (None, Ok(Next::Restart));
+    let (mut stop_cause, mut next) = (None, Ok(Next::Restart));
     let mut ended = None;
     tokio::select! {
         stopped = &mut member => ended = Some(stopped),
         () = signals.stop() => next = Ok(Next::Exit),
         done = duties => match done {
-            Ok(found) => verdict = found,
+            Ok(found) => stop_cause = found,
             Err(error) => next = Err(error),
         },
-        found = servers.joiner.watch(context.member()) => verdict = Some(found),
-        found = servers.joiner.await_failed_admission(context.member()) => verdict = Some(found),
+        found = servers.joiner.watch(context.member()) => stop_cause = Some(found),
+        found = servers.joiner.await_failed_admission(context.member()) => stop_cause = Some(found),
     }
-    match verdict {
+    match stop_cause {
         // It must acknowledge no further write.
         Some(_) => handle.stop(),
         None => handle.transfer_leadership_and_stop(),
@@ -303,9 +303,9 @@ async fn run_member(
         Some(ended) => ended,
         None => member.await,
     };
-    match (ended.map_err(io::Error::other)?, verdict) {
+    match (ended.map_err(io::Error::other)?, stop_cause) {
         (Err(error), _) => after_stop(process, error.into()),
-        (Ok(()), Some(verdict)) => after_stop(process, verdict.into()),
+        (Ok(()), Some(stop_cause)) => after_stop(process, stop_cause.into()),
         (Ok(()), None) => next,
     }
 }
@@ -351,7 +351,7 @@ fn after_stop(
     cause: ExitCause,
 ) -> Result<Next, RunError> {
     match servers.joiner.after_stop(&cause, IfRemoved::Rejoin) {
-        NextStep::StandBy(rival) => return Ok(Next::StandBy(rival)),
+        NextStep::StandBy(other_cluster) => return Ok(Next::StandBy(other_cluster)),
         NextStep::Restart => {}
         NextStep::Rejoin => folder.vacate()?,
         NextStep::Discard => folder.discard()?,
@@ -417,9 +417,9 @@ fn open(
              them, or give them up with --force-new-cluster",
         ));
     }
-    servers.joiner.reception().host(cluster_id, opened.handle());
+    servers.joiner.visit_handler().host(cluster_id, opened.handle());
     if config.force_new_cluster {
-        servers.joiner.reception().journal().record_force();
+        servers.joiner.visit_handler().journal().record_force();
     }
     tracing::info!(server = config.id, member = %id, found = opened.recovered(), "opened the log");
     let options = LocalMemberOptions {

@@ -1,11 +1,11 @@
 //! The requests and responses by which servers without a common cluster visit each other.
 
-use jangada_net::visit::Reception as _;
+use jangada_net::visit::Handler as _;
 use jangada_net::{MemberInfo, MemberList};
 use jangada_ops::TokioRuntime;
 use jangada_ops::joining::{
-    Admission, Declaration, Declared, History, Introduction, Journal, Newcomer, Occupant, Policy,
-    Reception,
+    Admission, Declaration, Declared, History, Journal, Newcomer, Occupant, Policy, VisitHandler,
+    VisitResponse,
 };
 use jangada_raft::NodeId;
 use serde_json::json;
@@ -16,14 +16,14 @@ use serde_json::json;
 /// If a check fails.
 pub fn check(data: &[u8]) {
     let _ = receive(data);
-    if let Ok(Ok::<Introduction, String>(introduction)) = serde_json::from_slice(data) {
-        let bytes = serde_json::to_vec(&introduction).expect("what was decoded can be encoded");
-        assert_eq!(serde_json::from_slice(&bytes).ok(), Some(introduction));
+    if let Ok(Ok::<VisitResponse, String>(response)) = serde_json::from_slice(data) {
+        let bytes = serde_json::to_vec(&response).expect("what was decoded can be encoded");
+        assert_eq!(serde_json::from_slice(&bytes).ok(), Some(response));
     }
 }
 
 fn receive(request: &[u8]) -> Option<Vec<u8>> {
-    Reception::new("m1".to_owned(), Policy::default(), Journal::default(), TokioRuntime)
+    VisitHandler::new("m1".to_owned(), Policy::default(), Journal::default(), TokioRuntime)
         .receive(request)
 }
 
@@ -44,7 +44,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for occupant in [member, Occupant::Newcomer(Newcomer::default())] {
         let declaration = Declaration([server.clone()].into());
-        let from = Introduction { name: "m2".to_owned(), declaration, occupant };
+        let from = VisitResponse { name: "m2".to_owned(), declaration, occupant };
         let request = json!({"to": server, "from": from, "admission": admission}).to_string();
         assert!(receive(request.as_bytes()).is_some(), "{request}");
         seeds.extend([request.into(), json!({"Ok": from}).to_string().into()]);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jangada::{Index, NodeError, NodeId, StartError, StopReason};
 use jangada_ops::Cluster;
-use jangada_ops::joining::{Census, Declaration, ExitCause, Verdict};
+use jangada_ops::joining::{Census, Declaration, ExitCause, StopCause};
 use jangada_sim::run::tasks::Judge;
 use jangada_sim::runtime::executor::{Machine, now_us};
 
@@ -54,7 +54,7 @@ pub(crate) struct Checks {
     judge: Judge,
     pub(crate) excuse: Cell<Option<Undetectable>>,
     /// Whether the cluster may have to wait for its operator: it may have lost a majority of its
-    /// disks, or a second one was founded out of its reach.
+    /// disks, or a second one was bootstrapped out of its reach.
     pub(crate) may_wait: Cell<bool>,
     /// The writes of each cluster, up to the last acknowledged one.
     histories: RefCell<BTreeMap<u64, Vec<u64>>>,
@@ -105,7 +105,7 @@ impl Checks {
     pub(crate) fn observe(&self, world: &World) {
         let (before, machines) = (self.contacts.take(), world.each(|machine, _| Some(machine)));
         let members = world.each(|machine, server| {
-            let declaration = server.reception.as_ref()?.declaration();
+            let declaration = server.handler.as_ref()?.declaration();
             (server.purpose != Purpose::Copy).then_some((
                 machine,
                 server.member.clone()?.0,
@@ -149,30 +149,32 @@ impl Checks {
         self.contacts.borrow().get(&key).is_some_and(|since_us| now_us() >= since_us + for_us)
     }
 
-    /// A newcomer is about to found a cluster.
-    pub(crate) fn founded(&self, world: &World, founder: Machine, census: &Census) {
-        tracing::info!("founds a cluster");
-        self.count("foundings");
-        if world.at(founder, |server| server.purpose == Purpose::Stranger) {
+    /// A newcomer is about to bootstrap a cluster.
+    pub(crate) fn bootstraps(&self, world: &World, machine: Machine, census: &Census) {
+        tracing::info!("bootstraps a cluster");
+        self.count("bootstraps");
+        if world.at(machine, |server| server.purpose == Purpose::Stranger) {
             return;
         }
         self.require(
             !world.never_starts_empty.get(),
             "no empty cluster begins if ruled out",
-            || format!("m{founder} founds one"),
+            || format!("m{machine} bootstraps one"),
         );
         let declared: Vec<Machine> = machines_of(&census.own.declaration).collect();
         for other in world.each(|at, server| server.volume.data.as_ref()?.has_entries.then_some(at))
         {
             let is_declared = declared.contains(&other);
             let is_in_contact = world.member_on(other).is_some()
-                && self.has_contact((other, founder, !is_declared), CONTACT_US);
-            self.require(!is_in_contact, "nothing is founded in contact with a cluster", || {
-                format!("m{founder} founds one, although m{other} runs a member")
-            });
+                && self.has_contact((other, machine, !is_declared), CONTACT_US);
+            self.require(
+                !is_in_contact,
+                "nothing is bootstrapped in contact with a cluster",
+                || format!("m{machine} bootstraps one, although m{other} runs a member"),
+            );
             let must_ask = is_declared && world.kind == Kind::Declared;
-            self.require(!must_ask, "all declared servers are empty at a founding", || {
-                format!("m{founder} founds a cluster, although m{other} has data")
+            self.require(!must_ask, "all declared servers are empty at a bootstrap", || {
+                format!("m{machine} bootstraps a cluster, although m{other} has data")
             });
             self.may_wait.set(true);
         }
@@ -211,8 +213,8 @@ impl Checks {
     /// A member that lacks voters on declared servers takes no writes if another cluster has as
     /// many.
     fn check_uncontested(&self, world: &World, machine: Machine, member: &SimMember) {
-        let Some(reception) = world.at(machine, |server| server.reception.clone()) else { return };
-        let declared: Vec<Machine> = machines_of(&reception.declaration()).collect();
+        let Some(handler) = world.at(machine, |server| server.handler.clone()) else { return };
+        let declared: Vec<Machine> = machines_of(&handler.declaration()).collect();
         let share = |member: &SimMember| {
             let configuration = member.handle().status().configuration;
             let urls = configuration.voters.iter().filter_map(|id| configuration.addresses.get(id));
@@ -221,11 +223,11 @@ impl Checks {
         for other in
             declared.iter().filter(|at| self.has_contact((machine, **at, true), CONTEST_US))
         {
-            let Some(rival) = world.member_on(*other) else { continue };
-            let is_contested = rival.status().cluster_id != member.status().cluster_id
+            let Some(theirs) = world.member_on(*other) else { continue };
+            let is_contested = theirs.status().cluster_id != member.status().cluster_id
                 && self.has_contact((*other, machine, false), CONTEST_US)
                 && share(member) < declared.len()
-                && share(member) <= share(&rival);
+                && share(member) <= share(&theirs);
             self.require(!is_contested, "a contested member takes no writes", || {
                 format!("m{machine} does, although m{other} has another cluster")
             });
@@ -259,7 +261,7 @@ impl Checks {
         self.observe(world);
         let (purpose, data) = world.at(machine, |it| (it.purpose, it.volume.data.clone()));
         let data = data.expect("a member has files");
-        let has_rival = || {
+        let has_other_cluster = || {
             let of = |data: &Option<Data>| data.as_ref().map(|data| data.members.cluster);
             let clusters = world.each(|_, server| of(&server.volume.data));
             clusters.iter().any(|cluster| *cluster != data.members.cluster)
@@ -268,15 +270,15 @@ impl Checks {
             ExitCause::Node(
                 NodeError::Ended(StopReason::Removed(_)) | NodeError::Start(StartError::Removed(_)),
             ) => ("told of a removal by Raft", self.may_leave(data.id())),
-            ExitCause::Verdict(Verdict::Removed(_)) => {
+            ExitCause::Server(StopCause::Removed(_)) => {
                 ("told of a removal in a visit", self.may_leave(data.id()))
             }
-            ExitCause::Verdict(Verdict::Outdated(_)) => ("outdated", data.is_image),
-            ExitCause::Verdict(Verdict::Contested(_)) => {
-                ("contested", has_rival() || self.may_wait.get())
+            ExitCause::Server(StopCause::Outdated(_)) => ("outdated", data.is_image),
+            ExitCause::Server(StopCause::SplitBrain(_)) => {
+                ("contested", has_other_cluster() || self.may_wait.get())
             }
-            ExitCause::Verdict(Verdict::Unreached) => ("given up", true),
-            ExitCause::Verdict(Verdict::Abandoned) => ("abandoned", true),
+            ExitCause::Server(StopCause::Unreached) => ("given up", true),
+            ExitCause::Server(StopCause::Abandoned) => ("abandoned", true),
             // The image of a sole voter leads at once, and may reach a peer before its own visit.
             ExitCause::Node(NodeError::Ended(StopReason::EntriesLost { leader, .. })) => {
                 let is_its_image = |data: &Data| data.is_image && data.id() == *leader;

@@ -11,7 +11,7 @@ use jangada::raw::{InitialClusterState, MemberAddress};
 use jangada_net::{MemberInfo, MemberList};
 use jangada_ops::Cluster;
 use jangada_ops::joining::{
-    Arrival, Declaration, Declared, ExitCause, Holdings, IfRemoved, Policy, Source, Start,
+    Arrival, Declaration, Declared, ExitCause, IfRemoved, LocalData, Policy, Source, Start,
     forget_joined_members, reconciler,
 };
 use jangada_sim::runtime::executor::{Spawner, first, random, sleep};
@@ -47,8 +47,8 @@ fn read_file(process: &Process) -> Option<Declared> {
         peer_urls: vec![url_of(machine)],
         ..Declared::default()
     });
-    joiner.reception().declare(Declaration(declared.collect()));
-    joiner.reception().declaration().named(joiner.reception().name()).cloned()
+    joiner.visit_handler().declare(Declaration(declared.collect()));
+    joiner.visit_handler().declaration().named(joiner.visit_handler().name()).cloned()
 }
 
 async fn run_members(process: &Process) {
@@ -69,24 +69,24 @@ async fn run_members(process: &Process) {
 }
 
 /// Waits as a newcomer, and creates the files of its member. Also returns the member list of its
-/// admission, unless it founds the cluster.
+/// admission, unless it bootstraps the cluster.
 async fn wait(process: &Process) -> (Start, Option<MemberList>) {
     let Process { world, machine, joiner, .. } = process;
     process.vacate();
-    let holdings = || Holdings {
+    let local_data = || LocalData {
         source: Source::Empty,
         is_reading: false,
         has_old_data: world.at(*machine, |server| server.volume.has_former),
         never_starts_empty: process.never_starts_empty(),
     };
-    match joiner.wait(holdings).await.expect("the simulator has random numbers") {
+    match joiner.wait(local_data).await.expect("the simulator has random numbers") {
         Arrival::Admitted(admission) => {
             let start = Start::admitted(&admission.members).expect("the list has its member");
             process.create(Data::new(admission.members.clone(), None));
             (start, Some(admission.members))
         }
-        Arrival::Founds(census) => {
-            world.checks.founded(world, *machine, &census);
+        Arrival::Bootstrap(census) => {
+            world.checks.bootstraps(world, *machine, &census);
             let own = MemberInfo {
                 id: NodeId(random()),
                 is_voter: true,
@@ -107,7 +107,7 @@ fn restart(process: &Process) -> Start {
     let data = process.data().expect("the server has data");
     let own = read_file(process);
     let advertised = own.map_or_else(|| vec![url_of(process.machine)], |own| own.peer_urls);
-    let Declaration(servers) = process.joiner.reception().declaration();
+    let Declaration(servers) = process.joiner.visit_handler().declaration();
     Start {
         cluster: data.members.cluster,
         member: data.id().0,
@@ -155,7 +155,7 @@ async fn run_member(
 }
 
 async fn publish(process: &Process, member: &SimMember, serves: bool) -> bool {
-    let name = process.joiner.reception().name().to_owned();
+    let name = process.joiner.visit_handler().name().to_owned();
     let command = Command::Publish { member: member.status().member_id, name, serves };
     member.read_barrier().await.is_ok() && propose(member, &command).await.is_some()
 }

@@ -5,18 +5,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join;
-use jangada_ops::joining::{Arrival, ExitCause, Holdings, IfRemoved, Source};
+use jangada_ops::joining::{Arrival, ExitCause, IfRemoved, LocalData, Source};
 use jangada_sim::runtime::SimClock;
 use jangada_sim::runtime::executor::{Spawner, first, sleep};
 use jangada_sim::runtime::network::Listener;
 use jangada_zookeeper::joining::{
-    Ensemble, HasEnsemble, POLICY, Roster, ServerId, Servers, Terms, found,
+    Ensemble, HasEnsemble, POLICY, Roster, ServerId, Servers, Terms, bootstrap,
 };
 
 use crate::ledger::Command;
 use crate::member::Settings;
 use crate::process::{Process, SimMember, propose};
-use crate::watch::SimSite;
+use crate::watch::SimVisitTransport;
 use crate::world::{Data, File, List, World, machine_at};
 
 /// How often a member looks at its ensemble.
@@ -24,7 +24,7 @@ const TICK: Duration = Duration::from_millis(100);
 
 pub(crate) struct ZooKeeper {
     pub(crate) process: Process,
-    pub(crate) servers: Servers<SimSite, SimClock>,
+    pub(crate) servers: Servers<SimVisitTransport, SimClock>,
     _visits: Option<Rc<Listener>>,
     /// What the files list, or would list if they could be written.
     file: RefCell<File>,
@@ -86,24 +86,24 @@ impl ZooKeeper {
     /// Waits as a newcomer, and creates the files of its member.
     async fn wait(&self, file: &Ensemble) {
         let Process { world, machine, joiner, .. } = &self.process;
-        let holdings = || Holdings {
+        let local_data = || LocalData {
             source: Source::Empty,
             is_reading: false,
             has_old_data: world.at(*machine, |server| server.volume.has_former),
             never_starts_empty: self.process.never_starts_empty(),
         };
         self.servers.declare(file);
-        let admission = match joiner.wait(holdings).await {
+        let admission = match joiner.wait(local_data).await {
             Ok(Arrival::Admitted(admission)) => Ok(admission),
-            Ok(Arrival::Founds(census)) => {
-                world.checks.founded(world, *machine, &census);
-                found(&self.servers, file, &census).await
+            Ok(Arrival::Bootstrap(census)) => {
+                world.checks.bootstraps(world, *machine, &census);
+                bootstrap(&self.servers, file, &census).await
             }
             Err(error) => Err(error),
         };
         let mut admission = admission.expect("the simulator has random numbers");
         let terms = Terms::take(&mut admission).expect("the terms are valid");
-        if !terms.is_founder && self.servers.follows_reconfigs(file, &terms.ensemble) {
+        if !terms.is_initial_member && self.servers.follows_reconfigs(file, &terms.ensemble) {
             self.update_file(&terms.ensemble);
         }
         self.process.create(Data::new(admission.members, Some(terms)));

@@ -35,9 +35,10 @@ pub fn power_loss_after_admission(plan: &Plan) -> Result<Held, Box<Failure>> {
     run_with(plan, Kind::Declared, async |world: Rc<World>| {
         world.set_calm(true);
         declare(&world, OLD, OLD);
-        wait_until(&world, "the cluster is founded", POLL, || is_only_voter(&world, OLD)).await;
+        wait_until(&world, "the cluster is bootstrapped", POLL, || is_only_voter(&world, OLD))
+            .await;
 
-        // The old member visits the new server from its start, so no second cluster is founded.
+        // The old member visits the new server from its start, so there is no split brain.
         world.checks.release_server(OLD);
         declare(&world, OLD, NEW);
         sleep(Duration::from_secs(2)).await;

@@ -149,7 +149,7 @@ impl Operator {
         self.world.each(|machine, server| {
             let (id, declaration) = (
                 server.member.as_ref()?.0.handle().status().id,
-                server.reception.as_ref()?.declaration(),
+                server.handler.as_ref()?.declaration(),
             );
             let is_declared =
                 |at: &Machine| declaration.0.iter().any(|it| it.peer_urls.contains(&url_of(*at)));
@@ -194,10 +194,10 @@ impl Operator {
     /// Checks that a cluster which does not settle has a cause, and that its servers name it.
     fn check_wait(&self) {
         let checks = &self.world.checks;
-        let receptions: Vec<_> = self
+        let handlers: Vec<_> = self
             .list
             .values()
-            .filter_map(|at| self.world.at(*at, |it| it.reception.clone()))
+            .filter_map(|at| self.world.at(*at, |it| it.handler.clone()))
             .collect();
         let voters = self.list.values().filter_map(|at| self.world.member_on(*at));
         let voters = voters.map(|member| member.handle().membership().configuration().voters.len());
@@ -208,12 +208,12 @@ impl Operator {
             let (list, former) = (&self.list, self.former_members());
             format!("the members are not {list:?}, or former ones run on {former:?}")
         });
-        let says_why = receptions.iter().any(|reception| {
-            !reception.reason().is_empty() || reception.journal().count(EventKind::Sighting) > 0
+        let says_why = handlers.iter().any(|handler| {
+            !handler.reason().is_empty() || handler.journal().count(EventKind::SplitBrain) > 0
         });
-        // After the loss of all disks, files that could not follow a reconfig found an ensemble
+        // After the loss of all disks, files that could not follow a reconfig bootstrap an ensemble
         // with a server that is gone. The leader names that server on its page.
-        let mut notices = receptions.iter().flat_map(|reception| reception.journal().notices());
+        let mut notices = handlers.iter().flat_map(|handler| handler.journal().notices());
         let has_stale_files = self.world.has_reconfig && !self.world.are_files_writable;
         let says_why = says_why || has_stale_files && notices.any(|notice| notice.kind.is_none());
         let mut members = self.list.values().filter_map(|at| self.world.member_on(*at));
@@ -358,7 +358,7 @@ impl Operator {
     /// Sends ZooKeeper's `reconfig` until it succeeds.
     async fn reconfigure(&self, list: &List) -> Result<(), Stuck> {
         let (command, cluster) = (Command::Reconfig(lines_of(list)), self.cluster);
-        // After the loss of its disks, the ensemble may have been founded anew.
+        // After the loss of its disks, the ensemble may have been bootstrapped anew.
         let is_ours = |member: &SimMember| {
             Some(member.status().cluster_id) == cluster || self.world.checks.may_wait.get()
         };

@@ -9,7 +9,7 @@ use jangada::{NodeError, NodeId};
 use jangada_net::TransportLimits;
 use jangada_net::handshake::NEWEST_VERSION;
 use jangada_ops::joining::{
-    ExitCause, IfRemoved, Joiner, Journal, NextStep, Policy, Reception, Start, holds_data,
+    ExitCause, IfRemoved, Joiner, Journal, NextStep, Policy, Start, VisitHandler, holds_data,
 };
 use jangada_ops::{Application, LeaderCallRouter, LocalMember, Spawn, cluster_tasks};
 use jangada_sim::DiskHandle;
@@ -21,7 +21,7 @@ use jangada_sim::runtime::{PeerSettings, SimClock};
 
 use crate::ledger::{Command, Ledger, LedgerApplication};
 use crate::member::{self, DISK_WORKS, Running, Settings};
-use crate::watch::{SimSite, host, visits_of};
+use crate::watch::{SimVisitTransport, host, visits_of};
 use crate::world::{Data, Purpose, World, url_of};
 
 /// The pause between two writes of a server's client.
@@ -33,7 +33,7 @@ pub(crate) type SimMember = LocalMember<LedgerApplication, SimClock>;
 pub(crate) struct Process {
     pub(crate) world: Rc<World>,
     pub(crate) machine: Machine,
-    pub(crate) joiner: Joiner<SimSite, SimClock>,
+    pub(crate) joiner: Joiner<SimVisitTransport, SimClock>,
     spawner: Spawner,
 }
 
@@ -56,17 +56,18 @@ impl Process {
     pub(crate) fn new(world: &Rc<World>, spawner: Spawner, policy: Policy) -> Process {
         let machine = spawner.machine;
         let name = world.kind.name(world.at(machine, |server| server.name));
-        let reception = Arc::new(Reception::new(name, policy, Journal::default(), SimClock));
-        world.at(machine, |server| server.reception = Some(Arc::clone(&reception)));
-        let site = SimSite { network: Rc::clone(&world.network), spawner };
-        let joiner = Joiner::new(reception, site, SimClock);
+        let handler = Arc::new(VisitHandler::new(name, policy, Journal::default(), SimClock));
+        world.at(machine, |server| server.handler = Some(Arc::clone(&handler)));
+        let transport = SimVisitTransport { network: Rc::clone(&world.network), spawner };
+        let joiner = Joiner::new(handler, transport, SimClock);
         Process { world: Rc::clone(world), machine, joiner, spawner }
     }
 
     /// Answers visits until the result is dropped.
     pub(crate) fn receive_visits(&self) -> Rc<Listener> {
-        let site = SimSite { network: Rc::clone(&self.world.network), spawner: self.spawner };
-        site.receive_visits(&url_of(self.machine), self.joiner.reception())
+        let transport =
+            SimVisitTransport { network: Rc::clone(&self.world.network), spawner: self.spawner };
+        transport.receive_visits(&url_of(self.machine), self.joiner.visit_handler())
     }
 
     pub(crate) fn data(&self) -> Option<Data> {
@@ -88,7 +89,7 @@ impl Process {
     /// Carries out what follows the end of a member. Returns false if the server exits.
     pub(crate) async fn after_stop(&self, cause: &ExitCause, if_removed: IfRemoved) -> bool {
         match self.joiner.after_stop(cause, if_removed) {
-            NextStep::StandBy(rival) => self.joiner.stand_by(&rival).await,
+            NextStep::StandBy(other_cluster) => self.joiner.stand_by(&other_cluster).await,
             NextStep::Restart => {}
             NextStep::Rejoin => self.vacate(),
             NextStep::Discard => self.discard(),
@@ -179,11 +180,11 @@ impl Process {
         cluster_tasks(&member, &SimClock, &spawn, &mut router).into_iter().for_each(&*spawn);
         spawn(router.into_task(member.handle().clone(), Rc::clone(&spawn)));
         let stopped = async { ExitCause::Node(NodeError::Ended(running.run().await)) };
-        let watched = async { ExitCause::Verdict(self.joiner.watch(&member).await) };
+        let watched = async { ExitCause::Server(self.joiner.watch(&member).await) };
         let served = async {
             match self.joiner.check_start(&member).await {
                 Ok(()) => duties.await,
-                Err(verdict) => ExitCause::Verdict(verdict),
+                Err(stop_cause) => ExitCause::Server(stop_cause),
             }
         };
         first(stopped, first(watched, served)).await

@@ -61,7 +61,7 @@ impl Servers for World {
 fn describe(machine: Machine, server: &Server) -> Option<String> {
     let status = server.member.as_ref().map(|(member, _)| member.handle().status());
     let status = status.or(server.seat.member.as_ref().map(|member| member.handle().status()));
-    let state = match (status, &server.reception) {
+    let state = match (status, &server.handler) {
         (Some(status), _) => {
             let names = |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>();
             format!(
@@ -78,7 +78,7 @@ fn describe(machine: Machine, server: &Server) -> Option<String> {
                 server.serves,
             )
         }
-        (None, Some(reception)) => reception.reason(),
+        (None, Some(handler)) => handler.reason(),
         (None, None) => "down".to_owned(),
     };
     let Server { name, file, .. } = server;

@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use jangada::NodeId;
 use jangada::raw::{Handle, NodeMetrics, Options, StateMachine};
-use jangada_net::visit::{Credentials, Reception as _, Visits};
+use jangada_net::visit::{Credentials, Handler as _, Visits};
 use jangada_ops::joining::{
-    self, Declaration, Declared, Holdings, Joiner, Journal, Policy, Reception, Site, Verdict,
+    self, Declaration, Declared, Joiner, Journal, LocalData, Policy, StopCause, VisitHandler,
+    VisitTransport,
 };
 use jangada_ops::{Application, Cluster, LocalMember, LocalMemberOptions, Startup};
 use jangada_sim::application::joining::{DeclaredServer, DeclaredServers, Joining, Server, Task};
@@ -29,17 +30,17 @@ pub(crate) const FILE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a leader looks for servers to admit.
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a server without data waits. That is several times as long as a founding would take.
+/// How long a server without data waits. That is several times as long as a bootstrap would take.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Carries the visits of one process.
 #[derive(Clone)]
-pub(crate) struct SimSite {
+pub(crate) struct SimVisitTransport {
     pub(crate) network: Rc<Network>,
     pub(crate) spawner: Spawner,
 }
 
-impl Site for SimSite {
+impl VisitTransport for SimVisitTransport {
     async fn carry(&self, server: &Declared, request: Vec<u8>) -> Result<Vec<u8>, String> {
         let connect = self.network.connect(self.machine(), &server.peer_urls[0], Service::Visit);
         let socket = timeout(STEP_TIMEOUT, connect).await.ok_or("it is silent")?;
@@ -54,19 +55,23 @@ impl Site for SimSite {
     }
 }
 
-impl SimSite {
+impl SimVisitTransport {
     fn machine(&self) -> NodeId {
         NodeId(self.spawner.machine)
     }
 
     /// Answers visits until the result is dropped.
-    pub(crate) fn receive_visits(&self, address: &str, reception: &Arc<Reception>) -> Rc<Listener> {
-        let (reception, spawner) = (Arc::clone(reception), self.spawner);
+    pub(crate) fn receive_visits(
+        &self,
+        address: &str,
+        handler: &Arc<VisitHandler>,
+    ) -> Rc<Listener> {
+        let (handler, spawner) = (Arc::clone(handler), self.spawner);
         self.network.listen(self.machine(), (address, Service::Visit), move |socket| {
-            let reception = Arc::clone(&reception);
+            let handler = Arc::clone(&handler);
             spawner.spawn(async move {
                 let request = socket.receive().await;
-                if let Some(response) = request.and_then(|request| reception.receive(&request)) {
+                if let Some(response) = request.and_then(|request| handler.receive(&request)) {
                     socket.send(Bytes::from(response));
                 }
             });
@@ -74,19 +79,19 @@ impl SimSite {
     }
 }
 
-/// What a member's transport knows of its server's reception.
-pub(crate) fn visits_of(joiner: &Joiner<SimSite, SimClock>) -> Visits {
-    Visits { credentials: Credentials::new(None, b""), reception: joiner.reception().clone() }
+/// What a member's transport knows of its server's visit handler.
+pub(crate) fn visits_of(joiner: &Joiner<SimVisitTransport, SimClock>) -> Visits {
+    Visits { credentials: Credentials::new(None, b""), handler: joiner.visit_handler().clone() }
 }
 
 /// Makes a server answer visitors for a member that has just been opened.
 pub(crate) fn host<A: Application>(
-    joiner: &Joiner<SimSite, SimClock>,
+    joiner: &Joiner<SimVisitTransport, SimClock>,
     cluster_id: u64,
     (application, handle): (A, Handle<A::Machine>),
     options: Options,
 ) -> LocalMember<A, SimClock> {
-    joiner.reception().host(cluster_id, handle.clone());
+    joiner.visit_handler().host(cluster_id, handle.clone());
     let options = LocalMemberOptions {
         member_id: handle.status().id.0,
         handle,
@@ -110,19 +115,19 @@ pub fn joining<M: StateMachine>() -> Joining<M> {
 }
 
 fn wait(server: Server) -> Task<Arrival> {
-    let joiner = open_reception(&server);
+    let joiner = open_joiner(&server);
     Box::pin(async move {
-        let arrival = timeout(PATIENCE, joiner.wait(Holdings::default)).await;
+        let arrival = timeout(PATIENCE, joiner.wait(LocalData::default)).await;
         match arrival.transpose().expect("the simulator has random numbers") {
             Some(joining::Arrival::Admitted(admission)) => Arrival::Admitted(admission.members),
-            Some(joining::Arrival::Founds(_)) => Arrival::Founds,
+            Some(joining::Arrival::Bootstrap(_)) => Arrival::Founds,
             None => Arrival::TimedOut,
         }
     })
 }
 
 fn watch<M: StateMachine>(server: Server, handle: Handle<M>) -> (Visits, Task<Dismissal>) {
-    let joiner = open_reception(&server);
+    let joiner = open_joiner(&server);
     // No name is published in this ledger, so the members are known by their addresses.
     let application = LedgerApplication {
         ledger: Ledger::default(),
@@ -135,12 +140,12 @@ fn watch<M: StateMachine>(server: Server, handle: Handle<M>) -> (Visits, Task<Di
         let checked = async {
             match joiner.check_start(&member).await {
                 Ok(()) => first(refuse_calls(&member), admit(&joiner, &member, &server)).await,
-                Err(verdict) => verdict,
+                Err(stop_cause) => stop_cause,
             }
         };
         match first(joiner.watch(&member), checked).await {
-            Verdict::Removed(_) => Dismissal::Removed,
-            verdict => Dismissal::Parted(verdict.to_string()),
+            StopCause::Removed(_) => Dismissal::Removed,
+            stop_cause => Dismissal::Parted(stop_cause.to_string()),
         }
     };
     (visits, Box::pin(watch))
@@ -148,7 +153,7 @@ fn watch<M: StateMachine>(server: Server, handle: Handle<M>) -> (Visits, Task<Di
 
 /// Admits the declared servers that are no members yet, whenever this member leads.
 async fn admit<M: StateMachine, T>(
-    joiner: &Joiner<SimSite, SimClock>,
+    joiner: &Joiner<SimVisitTransport, SimClock>,
     member: &LocalMember<LedgerApplication<M>, SimClock>,
     server: &Server,
 ) -> T {
@@ -179,7 +184,7 @@ async fn refuse_calls<M: StateMachine, T>(
 }
 
 /// Answers visits, and follows the declaration, until the process ends.
-fn open_reception(server: &Server) -> Joiner<SimSite, SimClock> {
+fn open_joiner(server: &Server) -> Joiner<SimVisitTransport, SimClock> {
     let policy = Policy {
         // Few connections last long enough in these runs to count as healthy.
         is_strict: false,
@@ -187,17 +192,18 @@ fn open_reception(server: &Server) -> Joiner<SimSite, SimClock> {
         ..Policy::default()
     };
     let name = server.id.0.to_string();
-    let reception = Arc::new(Reception::new(name, policy, Journal::default(), SimClock));
+    let handler = Arc::new(VisitHandler::new(name, policy, Journal::default(), SimClock));
     let declared = Rc::clone(&server.declared);
-    reception.declare(declaration_of(&declared));
-    let site = SimSite { network: Rc::clone(&server.network), spawner: server.spawner };
-    let listener = site.receive_visits(&server.address, &reception);
-    let joiner = Joiner::new(Arc::clone(&reception), site, SimClock);
+    handler.declare(declaration_of(&declared));
+    let transport =
+        SimVisitTransport { network: Rc::clone(&server.network), spawner: server.spawner };
+    let listener = transport.receive_visits(&server.address, &handler);
+    let joiner = Joiner::new(Arc::clone(&handler), transport, SimClock);
     server.spawner.spawn(async move {
         let _listener = listener;
         loop {
             sleep(FILE_INTERVAL).await;
-            reception.declare(declaration_of(&declared));
+            handler.declare(declaration_of(&declared));
         }
     });
     joiner

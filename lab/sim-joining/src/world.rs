@@ -11,7 +11,7 @@ use jangada::NodeId;
 use jangada::raw::Options;
 use jangada_net::MemberList;
 use jangada_net::handshake::PeerKey;
-use jangada_ops::joining::Reception;
+use jangada_ops::joining::VisitHandler;
 use jangada_sim::run::tasks::Judge;
 use jangada_sim::runtime::executor::{
     self, Machine, Scope, Spawner, between, inject, now_us, one_in, pick, sleep,
@@ -81,7 +81,7 @@ pub(crate) struct Server {
     pub(crate) down_until_us: u64,
     /// The tasks of its process.
     process: Option<Scope>,
-    pub(crate) reception: Option<Arc<Reception>>,
+    pub(crate) handler: Option<Arc<VisitHandler>>,
     /// The member that runs, with the time of its start.
     pub(crate) member: Option<(SimMember, u64)>,
     /// Whether that member takes writes.
@@ -96,7 +96,7 @@ pub(crate) enum Purpose {
     Production,
     /// It runs on a copy of a volume, and has no clients.
     Copy,
-    /// It is meant to found a cluster of its own.
+    /// It is meant to bootstrap a cluster of its own.
     Stranger,
 }
 
@@ -216,7 +216,7 @@ impl World {
     pub(crate) fn kill(&self, machine: Machine, down_us: u64) {
         let process = self.at(machine, |server| {
             server.volume.data.iter().for_each(|data| data.disk.kill_process());
-            (server.reception, server.member, server.serves) = (None, None, false);
+            (server.handler, server.member, server.serves) = (None, None, false);
             server.seat.member = None;
             server.down_until_us = now_us() + down_us;
             server.process.take()

@@ -3,7 +3,7 @@
 //! The tree, the sessions, the pipelines, the watches and the countdown are the shipped code. This
 //! crate takes the place of the sockets and the tasks (`driver.rs`), and has clients that check
 //! what ZooKeeper promises them (`client.rs`, `lifetimes.rs`). Its members also visit each other,
-//! and admit servers without data. The world `ensemble` has the founding and `reconfig`.
+//! and admit servers without data. The world `ensemble` has the bootstrap and `reconfig`.
 
 mod client;
 mod driver;

@@ -48,13 +48,13 @@ tests:
           - {labels: '{alertname="JangadaBackupObjectsForeign"}', value: 1}
           - {labels: '{alertname="JangadaRestoreUntested"}', value: 1}
 
-  - name: a cluster is founded, and meets another
+  - name: a cluster is bootstrapped, and meets another
     interval: 1m
     input_series:
       - {series: 'up{job="jangada"}', values: 1x180}
       - {series: 'jangada_other_clusters_seen{job="jangada"}', values: 1x100 0x80}
       - {series: 'jangada_majority_lost{job="jangada"}', values: 1x100 0x80}
-      - series: 'jangada_cluster_event_timestamp_seconds{job="jangada",event="founding"}'
+      - series: 'jangada_cluster_event_timestamp_seconds{job="jangada",event="bootstrap"}'
         values: 0x60 3600x120
       - series: 'jangada_cluster_event_timestamp_seconds{job="jangada",event="replacement"}'
         values: 0x180
@@ -62,7 +62,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 70m
         exp_samples:
-          - {labels: '{alertname="JangadaSecondCluster"}', value: 1}
+          - {labels: '{alertname="JangadaSplitBrain"}', value: 1}
           - {labels: '{alertname="JangadaClusterBegun"}', value: 1}
           - {labels: '{alertname="JangadaMajorityLost"}', value: 1}
       - {expr: ALERTS, eval_time: 2h, exp_samples: []}

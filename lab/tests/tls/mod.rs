@@ -290,7 +290,7 @@ fn servers_do_not_join_automatically_on_the_word_of_certificates_that_clients_ha
 
         members.flag(0, "peer-cert-allowed-cn", "member");
         members.start(0);
-        members.process(0).logged("founding a new cluster").await;
+        members.process(0).logged("bootstrapping a new cluster").await;
     });
 }
 

@@ -87,7 +87,7 @@ fn a_session_moves_between_members_and_its_nodes_go_when_it_expires() {
 }
 
 #[test]
-fn a_majority_founds_and_late_or_wiped_servers_join_by_themselves() {
+fn a_majority_bootstraps_and_late_or_wiped_servers_join_by_themselves() {
     run(LIMIT, async {
         let mut ensemble = Ensemble::plan(3, 3, "");
         ensemble.start_all([1, 2]).await;
@@ -362,7 +362,7 @@ fn a_scheduled_backup_and_a_downloaded_snapshot_each_begin_a_new_ensemble() {
         new.servers[1].spawn(&[]);
         assert!(!new.servers[0].process().ended().await.success());
         new.servers[0].spawn(&[]);
-        new.servers[0].process().logged("founded to restore a backup").await;
+        new.servers[0].process().logged("bootstrapped to restore a backup").await;
         new.servers[1].kill().await;
         new.servers[1].spawn(&["--restore-from", &folder.to_string_lossy()]);
         new.servers[0].mode().await;
@@ -380,7 +380,7 @@ fn a_scheduled_backup_and_a_downloaded_snapshot_each_begin_a_new_ensemble() {
 }
 
 #[test]
-fn a_place_without_a_backup_stops_only_a_server_without_data_and_founds_nothing() {
+fn a_place_without_a_backup_stops_only_a_server_without_data_and_bootstraps_nothing() {
     run(LIMIT, async {
         let mut ensemble = Ensemble::plan(1, 1, "");
         let empty = tempfile::tempdir().expect("a temporary folder");
@@ -391,7 +391,7 @@ fn a_place_without_a_backup_stops_only_a_server_without_data_and_founds_nothing(
             assert!(!server.process().ended().await.success());
         }
         let log = server.process().log();
-        assert!(log.contains("must name a backup") && !log.contains("founding"), "{log}");
+        assert!(log.contains("must name a backup") && !log.contains("bootstrapping"), "{log}");
         server.spawn(&[]);
         server.mode().await;
         server.kill().await;
@@ -440,7 +440,7 @@ fn a_guest_gets_a_guarded_node_on_no_port_and_each_attempt_is_audited() {
         let ensemble = Ensemble::start(1, "audit.enable=true").await;
         let server = &ensemble.servers[0];
         let read_log = || fs::read_to_string(server.data.join("audit.log")).ok();
-        until(async || read_log().filter(|log| log.contains("founding"))).await;
+        until(async || read_log().filter(|log| log.contains("bootstrap"))).await;
         let give_to_self = |path: &'static str| {
             move |out: &mut Vec<u8>| {
                 out.put_string(path);

@@ -161,11 +161,11 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has not tested a restore of its backups."
           description: No other member can read them, or has the room. The members' logs say why.
-      - alert: JangadaSecondCluster
+      - alert: JangadaSplitBrain
         expr: jangada_other_clusters_seen{job="jangada"} > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} sees a second cluster."
+          summary: "{{ $labels.instance }} sees a split brain."
           description: Its log names the server. Find out which has your data before you change either.
       - alert: JangadaMajorityLost
         expr: jangada_majority_lost{job="jangada"} > 0
@@ -176,7 +176,7 @@ groups:
       - alert: JangadaClusterBegun
         expr: >-
           time() - jangada_cluster_event_timestamp_seconds{job="jangada",
-          event=~"founding|restore|force"} < 1800
+          event=~"bootstrap|restore|forced_recovery"} < 1800
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has begun anew, by a {{ $labels.event }}."

@@ -672,7 +672,7 @@ const NOTICES = {
   force: ["warn", "The other members may have had newer writes. Remove `--force-new-cluster`."],
   replacement: ["warn", "The leader rebuilds it. Find out why it has lost its disk."],
   set_aside: ["warn", "Its files are in `member.former`. Delete them once it votes again, " +
-    "unless a second cluster was sighted or forced: then they may hold writes that this one lacks."],
+    "unless there was a split brain or a forced recovery: then they may hold lost writes."],
   waiting: ["warn", "Its own log may say more. See `docs/operating/joining.md`."],
 };
 

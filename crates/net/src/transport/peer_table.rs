@@ -12,8 +12,8 @@
 //!
 //! A peer that restarts at a new address cannot be reached at the listed one. It advertises the
 //! new address in its hello, and the move is reported once a probe has found the peer there. A copy
-//! of a stopped member looks just the same. So a member that has a [`Reception`] follows a peer
-//! only to an address that its operator has declared.
+//! of a stopped member looks just the same. So a member that has a [`visit::Handler`] follows a
+//! peer only to an address that its operator has declared.
 //!
 //! A stranger could advertise an address too, so a member follows only a peer that it can
 //! recognise: one that it has met, or whose key it has from a member list. For example, m4 joins
@@ -30,7 +30,7 @@ use jangada_raft::NodeId;
 use crate::handshake::{
     Advertised, Boot, DialStart, Hello, Known, KnownPeer, PeerIdentity, PublicKey, Refusal, Reply,
 };
-use crate::visit::Reception;
+use crate::visit;
 use crate::{
     ConnectionClass, DownReason, MemberInfo, MemberList, Peer, TransportConfig, TransportEvent,
     host_port, is_secured,
@@ -93,7 +93,7 @@ pub struct PeerTable {
     handshake_timeout: Duration,
     /// How long a silent guest stays.
     guest_timeout: Duration,
-    reception: Option<Arc<dyn Reception>>,
+    visit_handler: Option<Arc<dyn visit::Handler>>,
     advertised: Advertised,
     /// Addresses of members from this member's flags, without member IDs.
     seeds: Vec<String>,
@@ -177,7 +177,7 @@ impl PeerTable {
             is_proof_demanded: proof.is_some_and(|proof| proof.is_demanded),
             handshake_timeout: config.limits.handshake_timeout,
             guest_timeout: config.limits.refusal_interval,
-            reception: config.visits.as_ref().map(|visits| Arc::clone(&visits.reception)),
+            visit_handler: config.visits.as_ref().map(|visits| Arc::clone(&visits.handler)),
             advertised: config.advertised.clone(),
             seeds: config.seeds.clone(),
             spent_seeds: Vec::new(),
@@ -458,7 +458,7 @@ impl PeerTable {
     /// Whether the peer may be dialled at an address that it has named itself.
     fn may_follow(&self, row: &PeerRow, address: &str) -> bool {
         row.may_be_at(address)
-            && self.reception.as_ref().is_none_or(|reception| reception.declares(address))
+            && self.visit_handler.as_ref().is_none_or(|handler| handler.declares(address))
     }
 }
 
@@ -605,7 +605,7 @@ impl PeerTable {
         let is_dialled = |address: &&String| {
             is_among(address, self.listed_addresses().chain(&self.seeds))
                 && (!self.is_proof_demanded || is_trusted(address))
-                || self.reception.as_ref().is_some_and(|it| it.vouches_for(id, address))
+                || self.visit_handler.as_ref().is_some_and(|it| it.vouches_for(id, address))
         };
         addresses.iter().filter(is_dialled).cloned().collect()
     }

@@ -119,7 +119,7 @@ fn the_process_at_the_listed_address_returns_and_displaces_a_copy_that_was_heard
 #[test]
 fn a_peer_is_followed_only_to_a_declared_address() {
     struct Declares;
-    impl Reception for Declares {
+    impl visit::Handler for Declares {
         fn declares(&self, address: &str) -> bool {
             address == "declared:1"
         }
@@ -128,7 +128,7 @@ fn a_peer_is_followed_only_to_a_declared_address() {
             None
         }
     }
-    let visits = Visits { credentials: Credentials::new(None, b""), reception: Arc::new(Declares) };
+    let visits = Visits { credentials: Credentials::new(None, b""), handler: Arc::new(Declares) };
     let mut table = acquainted(&TransportConfig { visits: Some(visits), ..config("a:1") });
     say_hello(&mut table, process(2, 20), moved_to("staging:1"));
     assert_eq!(dialled(&table), ["a:1"]);

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use jangada::raw::Status;
 
 use super::watch::history_of;
-use super::{Declared, Founders, Joiner, Occupant, Site, Verdict};
+use super::{BootstrapQuorum, Declared, Joiner, Occupant, StopCause, VisitTransport};
 use crate::application::Application;
 use crate::cluster::Cluster;
 use crate::member::LocalMember;
@@ -26,22 +26,24 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// After so many rounds without a leader, the learner logs what its operator can do.
 const ROUNDS_PER_WARNING: u32 = 30;
 
-impl<S: Site, R: Runtime> Joiner<S, R> {
+impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
     /// Returns once `member` is a learner of a bootstrap that has failed for good.
     pub(super) async fn watch_bootstrap<A: Application, M: Runtime>(
         &self,
         member: &LocalMember<A, M>,
-    ) -> Verdict {
+    ) -> StopCause {
         // Where a majority bootstraps, all vote from the start, and learners never will.
-        if self.reception.policy.founders != Founders::All {
+        if self.handler.policy.bootstrap_quorum != BootstrapQuorum::All {
             return std::future::pending().await;
         }
 
-        let (mut rounds, mut was_abandoned) = (0, false);
+        let mut rounds = 0;
+        let mut was_abandoned = false;
         loop {
             self.clock.pause(ROUND_INTERVAL).await;
             if !has_nothing_to_lose(member) {
-                (rounds, was_abandoned) = (0, false);
+                rounds = 0;
+                was_abandoned = false;
                 continue;
             }
 
@@ -49,7 +51,7 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
             // second round shows that.
             let is_abandoned = self.are_all_voters_lost(member).await;
             if was_abandoned && is_abandoned && has_nothing_to_lose(member) {
-                return Verdict::Abandoned;
+                return StopCause::Abandoned;
             }
             was_abandoned = is_abandoned;
 
@@ -64,24 +66,30 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
         }
     }
 
-    /// Visits all declared servers.
+    /// Visits all other declared servers. Returns whether all of them answer, each voter that
+    /// `member` knows has become a newcomer, and every member among them is a learner of the same
+    /// cluster.
     async fn are_all_voters_lost<A: Application, M: Runtime>(
         &self,
         member: &LocalMember<A, M>,
     ) -> bool {
-        let (own, declaration) = (history_of(member), self.reception.declaration());
-        let voters = if own.last == 0 { self.reception.admitting_voters() } else { own.voters };
-        let others = declaration.0.iter().filter(|server| server.name != self.reception.name());
+        let own = history_of(member);
+        let declaration = self.handler.declaration();
+        // A member without entries knows the voters only from its admission.
+        let voters = if own.last == 0 { self.handler.admitting_voters() } else { own.voters };
+        let others = declaration.0.iter().filter(|server| server.name != self.handler.name());
         let visits = others.map(async |server| (server, self.visit(server, None).await));
 
         let mut newcomers: Vec<&Declared> = Vec::new();
         for (server, answer) in join_all(visits).await {
-            match answer.map(|introduction| introduction.occupant) {
+            match answer.map(|response| response.occupant) {
                 Ok(Occupant::Newcomer(_)) => newcomers.push(server),
                 Ok(Occupant::Member(other)) if other.cluster == own.cluster && !other.is_voter => {}
+                // A voter or another cluster may be serving, and so may a silent server.
                 Ok(Occupant::Member(_)) | Err(_) => return false,
             }
         }
+
         let is_lost = |urls: &Vec<String>| newcomers.iter().any(|server| server.has_one_of(urls));
         !voters.is_empty() && voters.iter().all(is_lost)
     }
@@ -100,6 +108,7 @@ fn has_nothing_to_lose<A: Application, R: Runtime>(member: &LocalMember<A, R>) -
         return true;
     }
 
+    // Clients are served as soon as there is a second voter.
     let [voter] = configuration.voters[..] else { return false };
     if configuration.is_joint() {
         return false;
@@ -107,7 +116,7 @@ fn has_nothing_to_lose<A: Application, R: Runtime>(member: &LocalMember<A, R>) -
 
     // An initial member publishes only its name while it waits for a second voter, and its client
     // URLs once it serves. Without either, the entries that were not applied may be anything.
-    match member.application().published().into_iter().find(|own| own.id == voter.0) {
+    match member.application().published().into_iter().find(|published| published.id == voter.0) {
         Some(published) => published.client_urls.is_empty(),
         None => applied_state.applied.index == last,
     }

@@ -24,7 +24,7 @@ pub struct History {
     pub last: u64,
     /// Whether its log makes it a voter.
     pub is_voter: bool,
-    /// The peer URLs of each voter at that index.
+    /// The peer URLs of each voter in the newest configuration of its log.
     pub voters: Vec<Vec<String>>,
 }
 
@@ -66,25 +66,41 @@ impl History {
 
     /// How `other` relates to this history.
     pub(super) fn relation_of(&self, other: &History) -> Relation {
-        let (is_former, has_removed) =
-            (self.removed.contains(&other.member), other.removed.contains(&self.member));
-        // The founders' configuration is in no entry. So a new member knows no members until its
-        // own addition is committed, even if it has applied all that the others have.
+        if self.cluster != other.cluster {
+            return Relation::Foreign;
+        }
+
+        let has_removed_other = self.removed.contains(&other.member);
+        let is_removed_by_other = other.removed.contains(&self.member);
+        // Each side has gone on without the other, for example after a forced recovery.
+        if has_removed_other && is_removed_by_other {
+            return Relation::Foreign;
+        }
+        if has_removed_other {
+            return Relation::Former;
+        }
+        if is_removed_by_other {
+            // A history that continues this one knows all its members. Any other may have parted
+            // from it, so its removal is not taken on trust.
+            return if other.knows_members_of(self) {
+                Relation::HasRemoved
+            } else {
+                Relation::Ahead
+            };
+        }
+
+        // The initial configuration is in no entry. So a new member knows no members until its own
+        // addition is committed, even if it has applied all that the others have.
         let lacks_members = !self.members.is_empty() && !self.knows_members_of(other);
-        if self.cluster != other.cluster || is_former && has_removed {
-            Relation::Foreign
-        } else if is_former {
-            Relation::Former
-        } else if has_removed && other.knows_members_of(self) {
-            Relation::HasRemoved
-        } else if has_removed || other.applied > self.applied || lacks_members {
+        if other.applied > self.applied || lacks_members {
             Relation::Ahead
         } else {
             Relation::Behind
         }
     }
 
-    /// On how many of the declared voters this history has a voter, if it was found on `server`.
+    /// This history's *share* of the declaration: how many of the servers that are declared as
+    /// voters run one of its voters. The `server` on which the history was found counts too.
     pub(super) fn share_of(&self, declaration: &Declaration, server: &Declared) -> usize {
         let has_voter = |declared: &&Declared| {
             *declared == server || self.voters.iter().any(|urls| declared.has_one_of(urls))

@@ -1,25 +1,26 @@
-//! Servers that found, join and leave their cluster by themselves (`docs/adr/032-joining.md`).
+//! Lets servers bootstrap, join and leave a cluster automatically (`docs/adr/032-joining.md`).
 //!
-//! An orchestrator starts every server with the same configuration each time, so that cannot say
-//! whether a cluster is to be founded, joined or repaired. It only *declares* the servers. They
-//! find out the rest by *visits*, in which both sides say what data they have (`reception.rs`).
+//! An orchestrator starts every server with the same configuration each time, so the configuration
+//! cannot say whether to bootstrap, join or repair a cluster. It only *declares* the servers. They
+//! find out the rest by *visits*, in which both sides say what data they have (`visit_handler.rs`).
 //!
 //! | a server | visits | and may |
 //! |---|---|---|
-//! | without data, a *newcomer* | all declared servers | found a cluster (`founding.rs`) |
+//! | without data, a *newcomer* | all declared servers | bootstrap a cluster (`bootstrap.rs`) |
 //! | that was admitted | | restart before its log names the members (`start.rs`) |
 //! | that leads | those without a connected member | admit a newcomer (`reconcile.rs`) |
 //! | that is any member | the same | learn that it must not go on (`watch.rs`) |
 //! | that is a learner without a leader | all declared servers | start over (`abandoned.rs`) |
 //! | whose member has stopped | | set its data aside, and join again (`rejoin.rs`) |
 //!
-//! All of this reads time from a [`Runtime`] and reaches other servers through a [`Site`], so the
-//! simulator runs it too. What differs between the two servers is their [`Policy`].
+//! All of this reads time from a [`Runtime`] and reaches other servers through a
+//! [`VisitTransport`], so the simulator runs it too. `jangada server` and the ZooKeeper server
+//! differ only in their [`Policy`].
 //!
 //! Invariants:
 //! 1. A member ID is given to one process only. So a server that has lost its disk never returns
 //!    under the ID whose votes and entries it has forgotten.
-//! 2. A cluster is founded only if, at one moment, enough of the declared servers were without
+//! 2. A cluster is bootstrapped only if, at one moment, enough of the declared servers were without
 //!    data, and none of them was in contact with a member.
 //! 3. A member is removed only if a newcomer has proven to be at its address, or if it is no longer
 //!    declared. Absence alone never suffices.
@@ -28,28 +29,30 @@
 //!    cluster's servers.
 
 mod abandoned;
-mod founding;
+mod bootstrap;
 mod history;
-mod reception;
 mod reconcile;
 mod rejoin;
 mod start;
 mod tcp;
+mod visit_handler;
 mod watch;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub use crate::journal::{EventKind, Journal, Notice};
-pub use founding::{Arrival, Census, Obstacle};
+pub use bootstrap::{Arrival, Census, Obstacle};
 pub use history::History;
-pub use reception::{Admission, Holdings, Introduction, Newcomer, Occupant, Reception, Source};
 pub use reconcile::reconciler;
 pub use rejoin::{ExitCause, IfRemoved, NextStep, holds_data};
 use serde::{Deserialize, Serialize};
 pub use start::{Start, forget_joined_members};
-pub use tcp::{ClientProbe, TcpSite};
-pub use watch::{Rival, Verdict};
+pub use tcp::{ClientProbe, TcpVisitTransport};
+pub use visit_handler::{
+    Admission, LocalData, Newcomer, Occupant, Source, VisitHandler, VisitResponse,
+};
+pub use watch::{OtherCluster, StopCause};
 
 use crate::membership::Member;
 use crate::runtime::{Runtime, TokioRuntime};
@@ -106,8 +109,8 @@ impl Declaration {
 /// What a kind of server decides in its own way.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
-    /// Who must be without data before a cluster is founded.
-    pub founders: Founders,
+    /// Who must be without data before a cluster is bootstrapped.
+    pub bootstrap_quorum: BootstrapQuorum,
     /// Whether a server's own line in its declaration has the address at which the others reach it.
     /// If not, servers compare only their names.
     pub knows_own_address: bool,
@@ -117,7 +120,7 @@ pub struct Policy {
     pub member_id: fn(&Declared, u64) -> u64,
     /// How an operator lets a server that must not begin an empty cluster do so after all.
     pub first_start: &'static str,
-    /// The page that explains how servers join.
+    /// The document that explains how servers join.
     pub guide: &'static str,
 }
 
@@ -125,7 +128,7 @@ impl Default for Policy {
     /// The careful policy of `jangada server`.
     fn default() -> Policy {
         Policy {
-            founders: Founders::All,
+            bootstrap_quorum: BootstrapQuorum::All,
             knows_own_address: true,
             is_strict: true,
             member_id: |_, random| random,
@@ -135,9 +138,9 @@ impl Default for Policy {
     }
 }
 
-/// Who must be without data before a cluster is founded.
+/// Who must be without data before a cluster is bootstrapped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Founders {
+pub enum BootstrapQuorum {
     /// All declared servers. One that does not answer may hold the only copy of the data.
     All,
     /// A majority of the voters, and all others that answer, as in ZooKeeper.
@@ -145,8 +148,8 @@ pub enum Founders {
 }
 
 /// How a server reaches the others: by TCP, or in the simulator.
-pub trait Site {
-    /// Carries a request to the [`Reception`] of whatever runs at the address of `server`, and
+pub trait VisitTransport {
+    /// Carries a request to the [`VisitHandler`] of whatever runs at the address of `server`, and
     /// returns its response. Completes within seconds.
     ///
     /// # Errors
@@ -168,24 +171,25 @@ pub trait Site {
     }
 }
 
-/// One server's part in founding and joining. It outlives the server's members. Clones share it.
+/// One server's part in bootstrapping and joining. It outlives the server's members. Clones
+/// share it.
 #[derive(Clone, Debug)]
-pub struct Joiner<S = TcpSite, R = TokioRuntime> {
-    reception: Arc<Reception>,
-    site: S,
+pub struct Joiner<S = TcpVisitTransport, R = TokioRuntime> {
+    handler: Arc<VisitHandler>,
+    transport: S,
     /// The server's own clock. In a simulation it drifts from the one that times requests.
     clock: R,
 }
 
-impl<S: Site, R: Runtime> Joiner<S, R> {
-    /// Joins a server's `reception` with its way to the others.
-    pub fn new(reception: Arc<Reception>, site: S, clock: R) -> Joiner<S, R> {
-        Joiner { reception, site, clock }
+impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
+    /// Combines the `handler` of a server's incoming visits with the `transport` for its own.
+    pub fn new(handler: Arc<VisitHandler>, transport: S, clock: R) -> Joiner<S, R> {
+        Joiner { handler, transport, clock }
     }
 
     /// What this server tells its visitors.
-    pub fn reception(&self) -> &Arc<Reception> {
-        &self.reception
+    pub fn visit_handler(&self) -> &Arc<VisitHandler> {
+        &self.handler
     }
 
     /// The server's own clock.
@@ -201,9 +205,10 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
         &self,
         server: &Declared,
         admission: Option<Admission>,
-    ) -> Result<Introduction, String> {
-        let request = self.reception.request(server, admission);
-        reception::decode_response(&self.site.carry(server, request).await?)
+    ) -> Result<VisitResponse, String> {
+        let request = self.handler.request(server, admission);
+        let response = self.transport.carry(server, request).await?;
+        visit_handler::decode_response(&response)
     }
 
     /// Draws the ID of a new member on `server`.
@@ -211,7 +216,7 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
     /// # Errors
     /// The system has no random numbers.
     pub fn member_id(&self, server: &Declared) -> std::io::Result<u64> {
-        Ok((self.reception.policy.member_id)(server, self.random()?))
+        Ok((self.handler.policy.member_id)(server, self.random()?))
     }
 
     /// Draws a number above zero that nobody can guess.
@@ -220,7 +225,8 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
     /// The system has no random numbers.
     pub fn random(&self) -> std::io::Result<u64> {
         let mut bytes = [0; 8];
-        self.clock.draw_secret(&mut bytes).map(|()| u64::from_le_bytes(bytes).max(1))
+        self.clock.draw_secret(&mut bytes)?;
+        Ok(u64::from_le_bytes(bytes).max(1))
     }
 }
 

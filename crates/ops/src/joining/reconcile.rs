@@ -20,7 +20,9 @@ use jangada::raw::LeaderCaller;
 
 use super::history::Relation;
 use super::watch::history_of;
-use super::{Admission, Declaration, Declared, EventKind, Joiner, Occupant, Site};
+use super::{
+    Admission, Declaration, Declared, EventKind, History, Joiner, Occupant, VisitTransport,
+};
 use crate::application::Application;
 use crate::cluster::Cluster;
 use crate::errors::MembershipError;
@@ -53,23 +55,26 @@ type Reports = Rc<RefCell<BTreeMap<u64, (Duration, Declaration)>>>;
 /// member's, and acts on all of them while this member leads. Do not run it before
 /// [`Joiner::check_start`] has passed.
 #[must_use]
-pub fn reconciler<A: Application, R: Runtime, S: Site + 'static>(
+pub fn reconciler<A: Application, R: Runtime, S: VisitTransport + 'static>(
     member: &LocalMember<A, R>,
     joiner: Joiner<S, R>,
     router: &mut LeaderCallRouter,
 ) -> BackgroundTask {
     let reports = Reports::default();
-    let (received, own_clock) = (Rc::clone(&reports), joiner.clock.clone());
+    let received = Rc::clone(&reports);
+    let own_clock = joiner.clock.clone();
     router.route(TAG_DECLARATION, move |from, bytes| {
         if let LeaderCaller::Peer { peer, .. } = from
             && let Ok(declaration) = serde_json::from_slice(&bytes[1..])
         {
-            let (mut received, now) = (received.borrow_mut(), own_clock.now());
+            let mut received = received.borrow_mut();
+            let now = own_clock.now();
             received.retain(|_, (at, _)| now < *at + REPORT_LIFETIME);
             received.insert(peer.0, (now, declaration));
         }
         ready(Some(Bytes::new()))
     });
+
     let reconciler = Reconciler { member: member.clone(), joiner, reports };
     Box::pin(async move {
         join(reconciler.report(), reconciler.lead()).await;
@@ -82,12 +87,13 @@ struct Reconciler<A: Application, R, S> {
     reports: Reports,
 }
 
-impl<A: Application, R: Runtime, S: Site> Reconciler<A, R, S> {
+impl<A: Application, R: Runtime, S: VisitTransport> Reconciler<A, R, S> {
+    /// Sends this member's declaration to the leader, for ever. The next report mends a lost one.
     async fn report(&self) {
         loop {
             if self.member.leads_in().is_none() {
                 let mut call = vec![TAG_DECLARATION];
-                serde_json::to_writer(&mut call, &self.joiner.reception.declaration())
+                serde_json::to_writer(&mut call, &self.joiner.handler.declaration())
                     .expect("a declaration holds only text");
                 let _ = self.member.handle().call_leader(call.into()).await;
             }
@@ -95,6 +101,7 @@ impl<A: Application, R: Runtime, S: Site> Reconciler<A, R, S> {
         }
     }
 
+    /// Runs rounds of membership changes whenever this member leads.
     async fn lead(&self) {
         let mut quiet_since = self.joiner.clock.now();
         loop {
@@ -114,30 +121,38 @@ impl<A: Application, R: Runtime, S: Site> Reconciler<A, R, S> {
         let mut problems = plan.mistakes;
         problems.extend(self.joiner.admit(&self.member, &members, &plan.missing, "").await);
         for step in plan.steps {
-            let taken = self.take(step).await;
-            problems.extend(taken.err().map(|error| format!("{step}: {error}")));
+            if let Err(error) = self.take(step).await {
+                problems.push(format!("{step}: {error}"));
+            }
         }
         problems
     }
 
     /// The current declarations of the voters, as far as this member knows them.
     fn declarations(&self, members: &[Member]) -> Vec<Declaration> {
-        let (own, reports) = (self.member.status().member_id, self.reports.borrow());
-        let of = |voter: &Member| match reports.get(&voter.id) {
-            _ if voter.id == own => Some(self.joiner.reception.declaration()),
-            Some((at, declaration)) if self.joiner.clock.now() < *at + REPORT_LIFETIME => {
-                Some(declaration.clone())
+        let own = self.member.status().member_id;
+        let reports = self.reports.borrow();
+
+        let mut declarations = Vec::new();
+        for voter in members.iter().filter(|member| !member.is_learner) {
+            if voter.id == own {
+                declarations.push(self.joiner.handler.declaration());
+            } else if let Some((at, declaration)) = reports.get(&voter.id)
+                && self.joiner.clock.now() < *at + REPORT_LIFETIME
+            {
+                declarations.push(declaration.clone());
             }
-            _ => None,
-        };
-        members.iter().filter(|member| !member.is_learner).filter_map(of).collect()
+        }
+        declarations
     }
 
     async fn take(&self, step: Step) -> Result<(), MembershipError> {
-        let (member, rules) = (&self.member, self.joiner.rules());
+        let member = &self.member;
+        let rules = self.joiner.rules();
         match step {
             Step::Promote(id) => member.change_members(Change::Promote { id }, rules).await,
-            // Its successor removes it, which spares the clients an election.
+            // A leader that must leave hands over first, which spares the clients an election. Its
+            // successor then removes it.
             Step::Remove { id, successor: Some(to) } if id == member.status().member_id => {
                 member.transfer_leadership(to).await
             }
@@ -150,7 +165,7 @@ impl<A: Application, R: Runtime, S: Site> Reconciler<A, R, S> {
     }
 }
 
-impl<S: Site, R: Runtime> Joiner<S, R> {
+impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
     /// As the leader: visits `servers`, and admits those that are newcomers, with these
     /// [`details`](Admission::details). Returns what has kept it from the others.
     ///
@@ -165,13 +180,16 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
     ) -> Vec<String> {
         let answers = join_all(servers.iter().map(|server| self.visit(server, None))).await;
         let occupants: Vec<_> =
-            answers.into_iter().map(|answer| answer.map(|answer| answer.occupant)).collect();
+            answers.into_iter().map(|answer| answer.map(|response| response.occupant)).collect();
+
+        // A leader that runs on an older image must not draw further servers into its history. The
+        // sign of that is a member which lists the leader, and yet is ahead of it.
         let own = history_of(leader);
-        // A leader that runs on an older image must not draw further servers into its history.
         let may_be_outdated = occupants.iter().any(|occupant| {
-            matches!(occupant, Ok(Occupant::Member(other)) if other.members.contains(&own.member)
-                && own.relation_of(other) == Relation::Ahead)
+            let Ok(Occupant::Member(other)) = occupant else { return false };
+            other.members.contains(&own.member) && own.relation_of(other) == Relation::Ahead
         });
+
         let mut problems = Vec::new();
         for (server, occupant) in servers.iter().zip(occupants) {
             let admitted = match occupant {
@@ -181,20 +199,12 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
                 Ok(Occupant::Newcomer(newcomer)) => {
                     self.admit_one(leader, members, (server, newcomer.ticket), details).await
                 }
-                Ok(Occupant::Member(other)) => Err(match own.relation_of(&other) {
-                    Relation::Foreign => {
-                        format!("it holds the data of another cluster, {:x}", other.cluster)
-                    }
-                    Relation::Former => {
-                        "it holds the data of a removed member; if that lasts, let \
-                                         it declare the present members"
-                            .to_owned()
-                    }
-                    _ => "it runs, but is not connected".to_owned(),
-                }),
+                Ok(Occupant::Member(other)) => Err(why_not_connected(&own, &other)),
                 Err(problem) => Err(problem),
             };
-            problems.extend(admitted.err().map(|problem| format!("{}: {problem}", server.name)));
+            if let Err(problem) = admitted {
+                problems.push(format!("{}: {problem}", server.name));
+            }
         }
         problems
     }
@@ -211,15 +221,20 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
         let change = async |change| {
             leader.change_members(change, self.rules()).await.map_err(|error| error.to_string())
         };
+
         for former in members.iter().filter(|member| server.is(member)) {
             change(Change::Remove { id: former.id }).await?;
-            let (name, id) = (&server.name, MemberId(former.id));
+            let name = &server.name;
+            let id = MemberId(former.id);
             let text = format!("removed a member whose server has lost its data: {id} on {name}");
-            self.reception.journal().record(EventKind::Replacement, text);
+            self.handler.journal().record(EventKind::Replacement, text);
         }
+
+        // The new member gets a new ID, because the server has forgotten the old one's votes.
         let id = self.member_id(server).map_err(|error| error.to_string())?;
         let peer_urls = server.peer_urls.clone();
         change(Change::Add { id, peer_urls, role: NewRole::Learner }).await?;
+
         let members = leader.handle().member_list_for(leader.status().cluster_id, NodeId(id));
         let members = members.ok_or("its new member was removed again")?;
         self.visit(server, Some(Admission { ticket, members, details: details.to_owned() }))
@@ -228,10 +243,10 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
         Ok(())
     }
 
-    /// Shows the `problems` of a leader's round on the page, and logs them if there has been none
-    /// without any for a while. `quiet_since` keeps the time of that round, or of the last lines.
+    /// Shows the `problems` of a leader's round in the web UI, and logs them once every round has
+    /// had some for a while. `quiet_since` is the time of the last round that had none or logged.
     pub fn report_waits(&self, problems: &[String], quiet_since: &mut Duration) {
-        self.reception.journal().set_waits(problems);
+        self.handler.journal().set_waits(problems);
         let now = self.clock.now();
         if problems.is_empty() || now >= *quiet_since + PROBLEM_INTERVAL {
             *quiet_since = now;
@@ -243,7 +258,18 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
 
     /// Several servers may join at once, whatever limit the operator's own learners have.
     fn rules(&self) -> Rules {
-        Rules { strict: self.reception.policy.is_strict, learners_max: usize::MAX }
+        Rules { strict: self.handler.policy.is_strict, learners_max: usize::MAX }
+    }
+}
+
+/// Says why the member with the history `other` is not connected to the leader with `own`.
+fn why_not_connected(own: &History, other: &History) -> String {
+    match own.relation_of(other) {
+        Relation::Foreign => format!("it holds the data of another cluster, {:x}", other.cluster),
+        Relation::Former => "it holds the data of a removed member; if that lasts, let it declare \
+                             the present members"
+            .to_owned(),
+        _ => "it runs, but is not connected".to_owned(),
     }
 }
 
@@ -279,58 +305,125 @@ impl std::fmt::Display for Step {
 /// Plans a round from the leader's view of the `members`, and the `declarations` of those voters
 /// that have reported one. A voter without a report counts against every change.
 fn plan(members: &[Member], declarations: &[Declaration]) -> Plan {
-    let voters = || members.iter().filter(|member| !member.is_learner);
-    let by_majority = |holds: &dyn Fn(&Declaration) -> bool| {
-        2 * declarations.iter().filter(|declaration| holds(declaration)).count() > voters().count()
-    };
-    let all: BTreeSet<&Declared> =
-        declarations.iter().flat_map(|declaration| &declaration.0).collect();
-    let wanted: Vec<&Declared> = all
-        .into_iter()
-        .filter(|server| by_majority(&|declaration| declaration.0.contains(server)))
-        .collect();
-    let is_connected = |member: &Member| member.connection != Connection::None;
-    let is_wanted = |member: &Member| wanted.iter().any(|server| server.is(member));
-    let is_unwanted =
-        |member| by_majority(&|declaration| !declaration.0.iter().any(|server| server.is(member)));
+    let target = Target::new(members, declarations);
 
     let is_present =
         |server: &Declared| members.iter().any(|member| server.is(member) && is_connected(member));
-    let missing = wanted.iter().copied().filter(|server| !is_present(server)).cloned().collect();
-    // A member publishes its name once it has caught up.
-    let is_ready =
-        |member: &&Member| member.is_learner && is_connected(member) && !member.name.is_empty();
-    let ready = members.iter().filter(is_ready).filter(|member| is_wanted(member));
-    let mut steps: Vec<Step> = ready.map(|learner| Step::Promote(learner.id)).collect();
-    // A voter that runs helps the quorum, so it stays until those that replace it vote.
-    let is_complete = wanted.iter().all(|server| voters().any(|voter| server.is(voter)));
-    // A file that was cut short must not leave the data on a single disk.
-    let is_drastic = 2 * wanted.len() < voters().count();
-    let may_leave = |member: &&Member| {
-        member.is_learner || !is_drastic && (!is_connected(member) || is_complete)
-    };
-    let leaving = members.iter().filter(may_leave).filter(|member| is_unwanted(member));
-    // One at a time, because each removal changes the majority. Absent members go first.
-    if let Some(Member { id, .. }) = leaving.min_by_key(|member| is_connected(member)) {
+    let missing =
+        target.wanted.iter().copied().filter(|server| !is_present(server)).cloned().collect();
+
+    let promoted = members.iter().filter(|member| target.may_promote(member));
+    let mut steps: Vec<Step> = promoted.map(|learner| Step::Promote(learner.id)).collect();
+
+    // One removal at a time, because each changes the majority. Absent members go first.
+    let leaving = members.iter().filter(|member| target.may_remove(member));
+    if let Some(member) = leaving.min_by_key(|member| is_connected(member)) {
         let successor =
-            voters().find(|voter| is_wanted(voter) && is_connected(voter)).map(|voter| voter.id);
-        steps.push(Step::Remove { id: *id, successor });
+            target.voters().find(|voter| target.is_wanted(voter) && is_connected(voter));
+        steps.push(Step::Remove { id: member.id, successor: successor.map(|voter| voter.id) });
     }
-    let differs = |server: &Declared, member: &Member| {
-        !server.has_one_of(&member.peer_urls) || ![&*server.name, ""].contains(&&*member.name)
-    };
-    let pairs = wanted.iter().flat_map(|server| members.iter().map(move |member| (server, member)));
-    let differing = pairs.filter(|(server, member)| server.is(member) && differs(server, member));
-    let mut mistakes: Vec<String> = differing
-        .map(|(Declared { name, peer_urls, .. }, member)| {
-            let (declared, listed) = (peer_urls.join(","), member.peer_urls.join(","));
-            format!("{name}={declared} is declared, but {}={listed} is the member", member.name)
-        })
-        .collect();
-    if is_drastic && voters().any(is_unwanted) {
-        mistakes.push("fewer than half of the voters are declared; shrink in steps".to_owned());
+
+    Plan { missing, steps, mistakes: target.mistakes() }
+}
+
+fn is_connected(member: &Member) -> bool {
+    member.connection != Connection::None
+}
+
+/// The present members, and what their voters declare.
+///
+/// A member is *wanted* if a majority of the voters declares its server, and *unwanted* if a
+/// majority declares no such server. While the voters disagree or are silent, it may be neither.
+struct Target<'a> {
+    members: &'a [Member],
+    declarations: &'a [Declaration],
+    /// The servers that a majority of the voters declares.
+    wanted: Vec<&'a Declared>,
+}
+
+impl<'a> Target<'a> {
+    fn new(members: &'a [Member], declarations: &'a [Declaration]) -> Target<'a> {
+        let mut target = Target { members, declarations, wanted: Vec::new() };
+        let declared: BTreeSet<&Declared> =
+            declarations.iter().flat_map(|declaration| &declaration.0).collect();
+        for server in declared {
+            if target.holds_for_majority(|declaration| declaration.0.contains(server)) {
+                target.wanted.push(server);
+            }
+        }
+        target
     }
-    Plan { missing, steps, mistakes }
+
+    fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.is_learner)
+    }
+
+    /// Whether more than half of all voters have reported a declaration for which this `holds`.
+    fn holds_for_majority(&self, holds: impl Fn(&Declaration) -> bool) -> bool {
+        let agreeing = self.declarations.iter().filter(|declaration| holds(declaration)).count();
+        2 * agreeing > self.voters().count()
+    }
+
+    fn is_wanted(&self, member: &Member) -> bool {
+        self.wanted.iter().any(|server| server.is(member))
+    }
+
+    fn is_unwanted(&self, member: &Member) -> bool {
+        self.holds_for_majority(|declaration| !declaration.0.iter().any(|server| server.is(member)))
+    }
+
+    /// Whether fewer servers are wanted than half of the present voters.
+    fn shrinks_too_far(&self) -> bool {
+        2 * self.wanted.len() < self.voters().count()
+    }
+
+    fn may_promote(&self, member: &Member) -> bool {
+        // A member publishes its name once it has caught up.
+        let has_caught_up = !member.name.is_empty();
+        member.is_learner && is_connected(member) && has_caught_up && self.is_wanted(member)
+    }
+
+    fn may_remove(&self, member: &Member) -> bool {
+        if !self.is_unwanted(member) {
+            return false;
+        }
+        // No quorum depends on a learner.
+        if member.is_learner {
+            return true;
+        }
+        // A file that was cut short must not leave the data on a single disk.
+        if self.shrinks_too_far() {
+            return false;
+        }
+        if !is_connected(member) {
+            return true;
+        }
+        // A voter that runs helps the quorum, so it stays until those that replace it vote.
+        self.wanted.iter().all(|server| self.voters().any(|voter| server.is(voter)))
+    }
+
+    /// What only the operator can mend in the declaration.
+    fn mistakes(&self) -> Vec<String> {
+        let mut mistakes = Vec::new();
+
+        // Either name or address identifies a server's member, so the other may be wrong.
+        for server in &self.wanted {
+            for member in self.members.iter().filter(|member| server.is(member)) {
+                let has_other_address = !server.has_one_of(&member.peer_urls);
+                let has_other_name = !member.name.is_empty() && member.name != server.name;
+                if has_other_address || has_other_name {
+                    let declared = format!("{}={}", server.name, server.peer_urls.join(","));
+                    let listed = format!("{}={}", member.name, member.peer_urls.join(","));
+                    mistakes.push(format!("{declared} is declared, but {listed} is the member"));
+                }
+            }
+        }
+
+        if self.shrinks_too_far() && self.voters().any(|voter| self.is_unwanted(voter)) {
+            mistakes.push("fewer than half of the voters are declared; shrink in steps".to_owned());
+        }
+        mistakes
+    }
 }
 
 #[cfg(test)]

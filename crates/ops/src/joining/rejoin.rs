@@ -9,14 +9,14 @@
 use jangada::wal::{Disk, OpenError, Wal, is_unused};
 use jangada::{Index, NodeError, StartError, StopReason};
 
-use super::{EventKind, Introduction, Joiner, Occupant, Rival, Site, Verdict};
+use super::{EventKind, Joiner, Occupant, OtherCluster, StopCause, VisitResponse, VisitTransport};
 use crate::application::Application;
 use crate::member::LocalMember;
 use crate::runtime::Runtime;
 
 /// After how many election timeouts a new member without any entry becomes a newcomer again. The
-/// wait gives the other founders time to start.
-const FOUNDING_TIMEOUTS: u32 = 10;
+/// wait gives the other initial members time to start.
+const ADMISSION_TIMEOUTS: u32 = 10;
 
 /// Why a member runs no more, although nobody has told its server to stop.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ pub enum ExitCause {
     Node(#[from] NodeError),
     /// The server has stopped the member.
     #[error(transparent)]
-    Verdict(#[from] Verdict),
+    Server(#[from] StopCause),
 }
 
 /// What a server does if its member can never run again.
@@ -42,14 +42,14 @@ pub enum IfRemoved {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NextStep {
     /// Keep the data, [stand by](Joiner::stand_by), and then start the member again.
-    StandBy(Box<Rival>),
+    StandBy(Box<OtherCluster>),
     /// Start the member again.
     Restart,
     /// Set the member's files aside if its log [holds data](holds_data), and delete them otherwise.
     /// Then wait as a newcomer.
     Rejoin,
     /// Delete the member's files, which hold no client's write, and wait as a newcomer. Files that
-    /// are set aside would keep the servers from founding their cluster anew.
+    /// are set aside would keep the servers from bootstrapping their cluster anew.
     Discard,
     /// Keep the data, and exit.
     Exit,
@@ -63,65 +63,67 @@ pub fn holds_data<D: Disk>(disk: &D) -> Result<bool, OpenError> {
     Ok(Wal::exists(disk)? && !is_unused(disk)?)
 }
 
-impl<S: Site, R: Runtime> Joiner<S, R> {
+impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
     /// Decides how the server goes on. Call it once the member has stopped. The journal records a
     /// decision to rejoin.
     #[must_use]
     pub fn after_stop(&self, cause: &ExitCause, if_removed: IfRemoved) -> NextStep {
+        // The arms that yield a reason are those in which the member can never run again.
         let reason = match cause {
-            ExitCause::Verdict(Verdict::Contested(rival)) => {
-                return NextStep::StandBy(rival.clone());
+            ExitCause::Server(StopCause::SplitBrain(other_cluster)) => {
+                return NextStep::StandBy(other_cluster.clone());
             }
             // A leader may have reached the member while it was stopping.
-            ExitCause::Verdict(Verdict::Unreached) if self.has_entries() => {
+            ExitCause::Server(StopCause::Unreached) if self.has_entries() => {
                 return NextStep::Restart;
             }
-            ExitCause::Verdict(Verdict::Unreached) => {
+            ExitCause::Server(StopCause::Unreached) => {
                 tracing::warn!("no leader has reached this new member; starting over");
                 return NextStep::Discard;
             }
-            ExitCause::Verdict(Verdict::Abandoned) => {
+            ExitCause::Server(StopCause::Abandoned) => {
                 tracing::warn!("{cause}; starting over");
                 return NextStep::Discard;
             }
-            ExitCause::Verdict(Verdict::Removed(_) | Verdict::Outdated(_)) => cause.to_string(),
+            ExitCause::Server(StopCause::Removed(_) | StopCause::Outdated(_)) => cause.to_string(),
             ExitCause::Node(
                 NodeError::Ended(StopReason::Removed(_) | StopReason::Wiped { .. })
                 | NodeError::Start(StartError::Removed(_)),
             ) => "this member has been removed".to_owned(),
             ExitCause::Node(_) => return NextStep::Exit,
         };
+
         if if_removed == IfRemoved::Exit {
             return NextStep::Exit;
         }
 
         let text =
             format!("{reason}; keeping its data in member.former, and joining as a new member");
-        self.reception.journal().record(EventKind::SetAside, text);
+        self.handler.journal().record(EventKind::SetAside, text);
         NextStep::Rejoin
     }
 
     /// Returns if a member that has just started has neither an entry nor a leader after ten
-    /// election timeouts, and otherwise never. Such a member's founding or admission has failed,
+    /// election timeouts, and otherwise never. Such a member's bootstrap or admission has failed,
     /// and its server loses nothing by becoming a newcomer again.
     pub async fn await_failed_admission<A: Application, M: Runtime>(
         &self,
         member: &LocalMember<A, M>,
-    ) -> Verdict {
-        self.clock.pause(FOUNDING_TIMEOUTS * member.election_timeout()).await;
+    ) -> StopCause {
+        self.clock.pause(ADMISSION_TIMEOUTS * member.election_timeout()).await;
         let is_reached = member
             .handle()
             .with_status(|status| status.last > Index(0) || status.soft_state.leader.is_some());
         if is_reached {
             std::future::pending().await
         }
-        Verdict::Unreached
+        StopCause::Unreached
     }
 
     /// Whether the log of this server's last member may have entries.
     fn has_entries(&self) -> bool {
-        match self.reception.introduction() {
-            Some(Introduction { occupant: Occupant::Member(history), .. }) => history.last > 0,
+        match self.handler.own_response() {
+            Some(VisitResponse { occupant: Occupant::Member(history), .. }) => history.last > 0,
             _ => true,
         }
     }

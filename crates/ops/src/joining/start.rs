@@ -79,7 +79,9 @@ impl Start {
             })?;
         }
 
-        if self.initial_cluster_state != InitialClusterState::Join || self.members.len() > 1 {
+        // Only a joining member that knows no peer needs the saved list.
+        let knows_peers = self.members.len() > 1;
+        if self.initial_cluster_state != InitialClusterState::Join || knows_peers {
             return Ok(());
         }
         let Some(saved) = MemberList::decode(&record.state().joined_members) else { return Ok(()) };
@@ -87,6 +89,7 @@ impl Start {
         if saved.cluster != self.cluster || saved.member != Some(own) {
             return Ok(());
         }
+
         self.members.extend(addresses(&saved).filter(|peer| peer.id != own));
         self.peer_keys = saved.keys;
         Ok(())

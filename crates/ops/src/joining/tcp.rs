@@ -7,7 +7,7 @@ use std::time::Duration;
 use jangada::net::is_secured;
 use jangada::net::visit::{Credentials, Visits};
 
-use super::{Declared, Joiner, Site};
+use super::{Declared, Joiner, VisitTransport};
 
 /// How long each step of a visit may take.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -20,37 +20,49 @@ pub type ClientProbe = Arc<dyn Fn(&Declared) -> bool + Send + Sync>;
 
 /// Reaches the declared servers over TCP.
 #[derive(Clone)]
-pub struct TcpSite {
+pub struct TcpVisitTransport {
     /// How the servers prove to each other who they are.
     pub credentials: Credentials,
     /// Whether only TLS proves that, so that no server is visited without it.
     pub needs_tls: bool,
-    /// See [`Site::admits_only_servers`].
+    /// See [`VisitTransport::admits_only_servers`].
     pub admits_only_servers: bool,
-    /// Implements [`Site::serves_clients`]. It is needed only where a majority founds a cluster.
+    /// Implements [`VisitTransport::serves_clients`]. It is needed only where a majority
+    /// bootstraps a cluster.
     pub client_probe: Option<ClientProbe>,
 }
 
-impl std::fmt::Debug for TcpSite {
+impl std::fmt::Debug for TcpVisitTransport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TcpSite").field("needs_tls", &self.needs_tls).finish_non_exhaustive()
+        f.debug_struct("TcpVisitTransport")
+            .field("needs_tls", &self.needs_tls)
+            .finish_non_exhaustive()
     }
 }
 
-impl Site for TcpSite {
+impl VisitTransport for TcpVisitTransport {
     async fn carry(&self, server: &Declared, request: Vec<u8>) -> Result<Vec<u8>, String> {
-        let urls = server.visit_url.as_ref().map_or(&server.peer_urls[..], std::slice::from_ref);
+        let urls = match &server.visit_url {
+            Some(url) => std::slice::from_ref(url),
+            None => &server.peer_urls[..],
+        };
+
+        // The first URL that responds counts.
         let mut problems = Vec::new();
         for url in urls {
             if self.needs_tls && !is_secured(url) {
                 problems.push(format!("{url} is not https, and there is no cluster secret"));
                 continue;
             }
-            let (credentials, address) = (self.credentials.clone(), url.clone());
+
+            let credentials = self.credentials.clone();
+            let address = url.clone();
             let request = request.clone();
             let visit = move || credentials.visit(&address, &request, STEP_TIMEOUT);
+            // The results are those of the timeout, the blocking task and the visit.
             match tokio::time::timeout(VISIT_TIMEOUT, tokio::task::spawn_blocking(visit)).await {
                 Ok(Ok(Ok(response))) => return Ok(response),
+                // A socket reports its own timeout as `WouldBlock`.
                 Ok(Ok(Err(error))) if error.kind() != ErrorKind::WouldBlock => {
                     problems.push(format!("{url}: {error}"));
                 }
@@ -65,9 +77,8 @@ impl Site for TcpSite {
     }
 
     async fn serves_clients(&self, server: &Declared) -> bool {
-        let (Some(probe), server) = (self.client_probe.clone(), server.clone()) else {
-            return false;
-        };
+        let Some(probe) = self.client_probe.clone() else { return false };
+        let server = server.clone();
         let probing = tokio::task::spawn_blocking(move || probe(&server));
         matches!(tokio::time::timeout(VISIT_TIMEOUT, probing).await, Ok(Ok(true)))
     }
@@ -77,7 +88,7 @@ impl Joiner {
     /// What answers the visits to this server: in its member's transport, or while it has none.
     #[must_use]
     pub fn visits(&self) -> Visits {
-        let reception = Arc::clone(&self.reception);
-        Visits { credentials: self.site.credentials.clone(), reception }
+        let handler = Arc::clone(&self.handler);
+        Visits { credentials: self.transport.credentials.clone(), handler }
     }
 }

@@ -1,4 +1,4 @@
-//! The rules for founding and for comparing histories. The simulator runs them in time.
+//! The rules for bootstrapping and for comparing histories. The simulator runs them in time.
 
 use super::history::Relation;
 use super::*;
@@ -8,13 +8,13 @@ fn server(number: usize) -> Declared {
     Declared { name, peer_urls, ..Declared::default() }
 }
 
-/// Why m1 founds no cluster, with one letter per server. `E` is empty, `B` has a backup, `N` must
+/// Why m1 does not bootstrap, with one letter per server. `E` is empty, `B` has a backup, `N` must
 /// never start empty, `O` keeps old data, `V` was visited, `M` is a member, and `-` is silent.
 /// A digit has files to move, with so many changes.
-fn obstacle(servers: &str, founders: Founders) -> Option<Obstacle> {
+fn obstacle(servers: &str, bootstrap_quorum: BootstrapQuorum) -> Option<Obstacle> {
     let declaration = Declaration((1..=servers.len()).map(server).collect());
     let answer = |(number, letter): (usize, char)| {
-        let holdings = Holdings {
+        let local_data = LocalData {
             source: match letter.to_digit(10) {
                 Some(index) => Source::Import { epoch: 0, index: index.into() },
                 None if letter == 'B' => Source::Backup,
@@ -28,49 +28,58 @@ fn obstacle(servers: &str, founders: Founders) -> Option<Obstacle> {
         let voters = declaration.0.iter().map(|server| server.peer_urls.clone()).collect();
         let occupant = match letter {
             'M' => Occupant::Member(History { cluster: 7, voters, ..History::default() }),
-            _ => Occupant::Newcomer(Newcomer { ticket: 1, holdings, visitor }),
+            _ => Occupant::Newcomer(Newcomer { ticket: 1, local_data, visitor }),
         };
         let (name, declaration) = (server(number).name, declaration.clone());
-        let answer = (letter != '-').then_some(Introduction { name, declaration, occupant });
+        let answer = (letter != '-').then_some(VisitResponse { name, declaration, occupant });
         (server(number), answer.ok_or_else(String::new))
     };
     let answers: Vec<_> = (1..).zip(servers.chars()).map(answer).collect();
     let census = Census { own: answers[0].1.clone().unwrap(), answers };
-    census.check(&Policy { founders, ..Policy::default() }).err()
+    census.check(&Policy { bootstrap_quorum, ..Policy::default() }).err()
 }
 
 #[test]
 fn the_policy_decides_how_many_servers_must_say_that_they_are_empty() {
-    assert_eq!(obstacle("EEE", Founders::All), None);
-    assert!(matches!(obstacle("EE-", Founders::All), Some(Obstacle::Silent { .. })));
-    assert_eq!(obstacle("EE-", Founders::Majority), None);
-    assert!(matches!(obstacle("E--", Founders::Majority), Some(Obstacle::NoMajority { .. })));
+    assert_eq!(obstacle("EEE", BootstrapQuorum::All), None);
+    assert!(matches!(obstacle("EE-", BootstrapQuorum::All), Some(Obstacle::Silent { .. })));
+    assert_eq!(obstacle("EE-", BootstrapQuorum::Majority), None);
+    assert!(matches!(
+        obstacle("E--", BootstrapQuorum::Majority),
+        Some(Obstacle::NoMajority { .. })
+    ));
 }
 
 #[test]
-fn any_sign_of_a_cluster_prevents_a_founding() {
-    for founders in [Founders::All, Founders::Majority] {
-        assert_eq!(obstacle("EMM", founders), Some(Obstacle::NotAdmitted(7)));
-        assert!(matches!(obstacle("EEM", founders), Some(Obstacle::MajorityLost { .. })));
-        assert!(matches!(obstacle("EEV", founders), Some(Obstacle::Visited { .. })));
-        assert_eq!(obstacle("EOE", founders), Some(Obstacle::OldData("m2".to_owned())));
+fn any_sign_of_a_cluster_prevents_a_bootstrap() {
+    for bootstrap_quorum in [BootstrapQuorum::All, BootstrapQuorum::Majority] {
+        assert_eq!(obstacle("EMM", bootstrap_quorum), Some(Obstacle::NotAdmitted(7)));
+        assert!(matches!(obstacle("EEM", bootstrap_quorum), Some(Obstacle::MajorityLost { .. })));
+        assert!(matches!(obstacle("EEV", bootstrap_quorum), Some(Obstacle::Visited { .. })));
+        assert_eq!(obstacle("EOE", bootstrap_quorum), Some(Obstacle::OldData("m2".to_owned())));
     }
 }
 
 #[test]
-fn the_server_with_a_backup_founds_even_if_the_others_never_start_empty() {
-    assert_eq!(obstacle("EBE", Founders::All), Some(Obstacle::Founder("m2".to_owned())));
-    assert_eq!(obstacle("BNN", Founders::All), None);
-    assert!(matches!(obstacle("EEN", Founders::All), Some(Obstacle::NeverEmpty { .. })));
-    assert!(matches!(obstacle("ENN", Founders::Majority), Some(Obstacle::NeverEmpty { .. })));
+fn the_server_with_a_backup_bootstraps_even_if_the_others_never_start_empty() {
+    assert_eq!(
+        obstacle("EBE", BootstrapQuorum::All),
+        Some(Obstacle::OtherServerBootstraps("m2".to_owned()))
+    );
+    assert_eq!(obstacle("BNN", BootstrapQuorum::All), None);
+    assert!(matches!(obstacle("EEN", BootstrapQuorum::All), Some(Obstacle::NeverEmpty { .. })));
+    assert!(matches!(
+        obstacle("ENN", BootstrapQuorum::Majority),
+        Some(Obstacle::NeverEmpty { .. })
+    ));
 }
 
 #[test]
 fn a_move_needs_files_on_a_majority_or_the_answers_of_all() {
-    let obstacle = |servers| obstacle(servers, Founders::Majority);
+    let obstacle = |servers| obstacle(servers, BootstrapQuorum::Majority);
     assert_eq!([obstacle("53-"), obstacle("5EE"), obstacle("53N")], [None, None, None]);
-    assert!(matches!(obstacle("5E-"), Some(Obstacle::FewWitnesses { .. })));
-    assert!(matches!(obstacle("50-"), Some(Obstacle::FewWitnesses { .. })));
+    assert!(matches!(obstacle("5E-"), Some(Obstacle::TooFewWithFiles { .. })));
+    assert!(matches!(obstacle("50-"), Some(Obstacle::TooFewWithFiles { .. })));
     assert!(matches!(obstacle("5NN"), Some(Obstacle::NeverEmpty { .. })));
 }
 
@@ -97,9 +106,9 @@ fn histories_relate_by_their_members_and_their_length() {
 #[test]
 fn a_new_member_that_knows_no_members_yet_compares_only_lengths() {
     let new = History { member: 4, applied: 5, ..History::default() };
-    let founder = History { member: 1, members: vec![1, 2, 3], ..new.clone() };
-    assert_eq!(new.relation_of(&founder), Relation::Behind);
-    assert_eq!(new.relation_of(&History { applied: 6, ..founder }), Relation::Ahead);
+    let initial = History { member: 1, members: vec![1, 2, 3], ..new.clone() };
+    assert_eq!(new.relation_of(&initial), Relation::Behind);
+    assert_eq!(new.relation_of(&History { applied: 6, ..initial }), Relation::Ahead);
 }
 
 #[test]

@@ -16,9 +16,11 @@
 //! 3. m1's history has voters on three declared servers, and m0's on one. It also knows m0. So m0
 //!    sets its data aside, and the leader admits it as a newcomer.
 //!
-//! If m1 had not known m0, it would be a stranger with as good a claim. m0 would then keep its
-//! data, and wait for the operator. A member whose voters are the declared ones only reports what
-//! it sees.
+//! The number of declared voters on which a history has a voter is its *share*.
+//!
+//! If m1 had not known m0, it would be a stranger with as good a claim: a split brain. m0 would
+//! then keep its data, and wait for the operator. A member whose voters are the declared ones only
+//! reports what it sees.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -31,7 +33,8 @@ use jangada::raw::Status;
 
 use super::history::{Relation, urls_of};
 use super::{
-    Declaration, Declared, EventKind, History, Introduction, Joiner, Obstacle, Occupant, Site,
+    Declaration, Declared, EventKind, History, Joiner, Obstacle, Occupant, VisitResponse,
+    VisitTransport,
 };
 use crate::application::Application;
 use crate::cluster::Cluster;
@@ -39,8 +42,8 @@ use crate::member::LocalMember;
 use crate::membership::{Connection, Member};
 use crate::runtime::Runtime;
 
-/// The pause between two visits to a server. A newcomer that has had none for a second may found a
-/// cluster.
+/// The pause between two visits to a server. A newcomer that has had none for a second may
+/// bootstrap a cluster.
 const VISIT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a member must be without a leader before it believes a visitor that it was removed.
@@ -51,7 +54,7 @@ const MAJORITY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why a member must stop.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Verdict {
+pub enum StopCause {
     /// It was removed from its cluster. The text names the server that says so.
     #[error("{0} has applied the removal of this member")]
     Removed(String),
@@ -65,8 +68,8 @@ pub enum Verdict {
     /// Another cluster has as good a claim to the declared servers. The data must be kept, and the
     /// server must [stand by](Joiner::stand_by).
     #[error(transparent)]
-    Contested(Box<Rival>),
-    /// Its founding or its admission [has failed](Joiner::await_failed_admission).
+    SplitBrain(Box<OtherCluster>),
+    /// Its bootstrap or its admission [has failed](Joiner::await_failed_admission).
     #[error("no leader has reached this new member")]
     Unreached,
     /// It is a learner, and all voters have lost their data before any client was served.
@@ -77,13 +80,13 @@ pub enum Verdict {
 /// Another history that was found on a declared server.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "there are two clusters: {} holds the data of {}, whereas this server's members are not the \
+    "split brain: {} holds the data of {}, whereas this server's members are not the \
      declared ones, so it serves nobody; nothing has been merged or erased; either correct the \
      declared servers, or stop the servers whose data is not needed, move that data away, and start \
      them again",
     .server.name, describe(*.own, .history)
 )]
-pub struct Rival {
+pub struct OtherCluster {
     server: Declared,
     history: History,
     /// The ID of this server's cluster.
@@ -93,23 +96,34 @@ pub struct Rival {
 }
 
 fn describe(own: u64, other: &History) -> String {
-    match other.cluster == own {
-        true => format!("another history of the cluster {own:x}"),
-        false => format!("another cluster, {:x}", other.cluster),
+    if other.cluster == own {
+        format!("another history of the cluster {own:x}")
+    } else {
+        format!("another cluster, {:x}", other.cluster)
     }
 }
 
 /// What a comparison with another history shows.
 enum Finding {
+    /// It is behind, or belongs to a removed member.
     Nothing,
     /// It is ahead, and this member has no leader that could tell why.
     Undecided,
+    /// It continues this member's history, and has removed this member.
     Removed,
     /// The two have parted, or never were one.
     Parted,
 }
 
-impl<S: Site, R: Runtime> Joiner<S, R> {
+/// The result of a visit after which the member need not stop.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    Passed,
+    /// See [`Finding::Undecided`].
+    Undecided,
+}
+
+impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
     /// Returns once a member that has just started may serve clients and admit servers. That is at
     /// once, unless it lacks voters on declared servers, which are then visited first.
     ///
@@ -118,21 +132,23 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
     pub async fn check_start<A: Application, M: Runtime>(
         &self,
         member: &LocalMember<A, M>,
-    ) -> Result<(), Verdict> {
+    ) -> Result<(), StopCause> {
         loop {
-            let declaration = self.reception.declaration();
-            if own_share(member, &declaration).is_none_or(|own| own == declaration.voters().count())
-            {
+            let declaration = self.handler.declaration();
+            let Some(share) = own_share(member, &declaration) else { return Ok(()) };
+            if share == declaration.voters().count() {
                 return Ok(());
             }
-            let others = declaration.0.iter().filter(|server| server.name != self.reception.name());
+
+            let others = declaration.0.iter().filter(|server| server.name != self.handler.name());
             let checks = join_all(others.map(|server| self.check_server(member, server))).await;
-            if checks
-                .into_iter()
-                .collect::<Result<Vec<_>, _>>()?
-                .into_iter()
-                .all(|is_clear| is_clear)
-            {
+            let mut is_decided = true;
+            for check in checks {
+                if check? == Check::Undecided {
+                    is_decided = false;
+                }
+            }
+            if is_decided {
                 return Ok(());
             }
             self.clock.pause(VISIT_INTERVAL).await;
@@ -141,58 +157,67 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
 
     /// Visits the declared servers without a connected member, and considers this server's
     /// visitors, until the member must stop.
-    pub async fn watch<A: Application, M: Runtime>(&self, member: &LocalMember<A, M>) -> Verdict {
+    pub async fn watch<A: Application, M: Runtime>(&self, member: &LocalMember<A, M>) -> StopCause {
         tokio::select! {
             biased;
-            verdict = self.watch_servers(member) => verdict,
-            verdict = self.watch_visitors(member) => verdict,
-            verdict = self.watch_bootstrap(member) => verdict,
+            stop_cause = self.watch_servers(member) => stop_cause,
+            stop_cause = self.watch_visitors(member) => stop_cause,
+            stop_cause = self.watch_bootstrap(member) => stop_cause,
             never = self.watch_majority(member) => match never {},
         }
     }
 
-    /// Returns once the member that has met `rival` should be started again, which then checks
-    /// anew. The caller must answer visits meanwhile.
-    pub async fn stand_by(&self, rival: &Rival) {
-        while self.reception.declaration() == rival.declaration {
-            self.reception.set_reason(rival.to_string());
-            self.sight(&rival.server.name, rival.own, &rival.history);
-            let visit = self.visit(&rival.server, None);
-            match join(visit, self.clock.pause(4 * VISIT_INTERVAL)).await.0.map(|it| it.occupant) {
-                // A server that does not answer may well go on with its cluster.
-                Err(_) => {}
-                Ok(Occupant::Member(now))
-                    if (now.member, &now.removed)
-                        == (rival.history.member, &rival.history.removed) => {}
-                Ok(_) => return,
+    /// Returns once the member that has met the `other` cluster should be started again, because
+    /// the declaration or that server has changed. The caller must answer visits meanwhile.
+    pub async fn stand_by(&self, other: &OtherCluster) {
+        while self.handler.declaration() == other.declaration {
+            self.handler.set_reason(other.to_string());
+            self.report_split_brain(&other.server.name, other.own, &other.history);
+
+            let visit = self.visit(&other.server, None);
+            let (answer, ()) = join(visit, self.clock.pause(4 * VISIT_INTERVAL)).await;
+            // A server that does not answer may well go on with its cluster.
+            let Ok(response) = answer else { continue };
+            let Occupant::Member(now) = response.occupant else { return };
+            if now.member != other.history.member || now.removed != other.history.removed {
+                return;
             }
         }
     }
 
-    /// Each server has its own pace, so that a silent one delays no visit to another.
+    /// Checks the declared servers without a connected member, until one shows that the member must
+    /// stop. Each server has its own pace, so that a silent one delays no visit to another.
     async fn watch_servers<A: Application, M: Runtime>(
         &self,
         member: &LocalMember<A, M>,
-    ) -> Verdict {
-        let (mut checks, mut visited) = (FuturesUnordered::new(), BTreeSet::new());
+    ) -> StopCause {
+        // The checks that are under way, and the names of their servers.
+        let mut checks = FuturesUnordered::new();
+        let mut being_checked = BTreeSet::new();
         loop {
             let members = member.members();
-            for server in self.reception.declaration().0 {
+            for server in self.handler.declaration().0 {
                 let is_there =
                     |member: &Member| server.is(member) && member.connection != Connection::None;
                 let is_missing =
-                    server.name != self.reception.name() && !members.iter().any(is_there);
-                if is_missing && visited.insert(server.name.clone()) {
+                    server.name != self.handler.name() && !members.iter().any(is_there);
+                if is_missing && !being_checked.contains(&server.name) {
+                    being_checked.insert(server.name.clone());
                     checks.push(
                         async move { (self.check_server(member, &server).await, server.name) },
                     );
                 }
             }
+
+            // Collect results for one interval. Slower checks go on into the next.
             let mut pause = self.clock.pause(VISIT_INTERVAL);
             loop {
                 match select(checks.next(), &mut pause).await {
-                    Either::Left((Some((Err(verdict), _)), _)) => return verdict,
-                    Either::Left((Some((Ok(_), name)), _)) => drop(visited.remove(&name)),
+                    Either::Left((Some((Err(stop_cause), _)), _)) => return stop_cause,
+                    Either::Left((Some((Ok(_), name)), _)) => {
+                        being_checked.remove(&name);
+                    }
+                    // No check is left, so only the rest of the interval remains.
                     Either::Left((None, pause)) => break pause.await,
                     Either::Right(_) => break,
                 }
@@ -206,7 +231,7 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
     async fn watch_visitors<A: Application, M: Runtime>(
         &self,
         member: &LocalMember<A, M>,
-    ) -> Verdict {
+    ) -> StopCause {
         let mut led_at = self.clock.now();
         loop {
             self.clock.pause(4 * VISIT_INTERVAL).await;
@@ -215,17 +240,22 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
             }
             let believes_visitors = || {
                 let is_leaderless = member.status().leader.is_none();
-                self.site.admits_only_servers()
+                self.transport.admits_only_servers()
                     && is_leaderless
                     && self.clock.now() >= led_at + LEADERLESS_TIME
             };
 
-            for (name, history) in self.reception.visitors() {
+            for (name, history) in self.handler.visitors() {
                 match compare(member, &history).await {
-                    Finding::Removed if believes_visitors() => return Verdict::Removed(name),
-                    Finding::Removed if member.read_barrier().await.is_err() => {}
-                    Finding::Removed | Finding::Parted => {
-                        self.sight(&name, member.status().cluster_id, &history);
+                    Finding::Removed if believes_visitors() => return StopCause::Removed(name),
+                    Finding::Removed => {
+                        // Only a quorum that still counts on this member shows a split brain.
+                        if member.read_barrier().await.is_ok() {
+                            self.report_split_brain(&name, member.status().cluster_id, &history);
+                        }
+                    }
+                    Finding::Parted => {
+                        self.report_split_brain(&name, member.status().cluster_id, &history);
                     }
                     Finding::Nothing | Finding::Undecided => {}
                 }
@@ -251,67 +281,91 @@ impl<S: Site, R: Runtime> Joiner<S, R> {
             }
 
             let Some(census) = self.visit_all().await else { continue };
-            let obstacle = census.obstacle_of(&own, &self.reception.policy);
+            let obstacle = census.obstacle_of(&own, &self.handler.policy);
             if matches!(obstacle, Obstacle::MajorityLost { .. }) {
-                self.reception.journal().observe(EventKind::MajorityLost, "", obstacle.to_string());
+                self.handler.journal().observe(EventKind::MajorityLost, "", obstacle.to_string());
             }
         }
     }
 
-    /// Visits a declared server. Returns false if what it has shown cannot be judged yet.
+    /// Visits a declared server, and compares the history of its member with that of `member`.
+    /// Fails if `member` must stop.
     async fn check_server<A: Application, M: Runtime>(
         &self,
         member: &LocalMember<A, M>,
         server: &Declared,
-    ) -> Result<bool, Verdict> {
-        let Ok(Introduction { occupant: Occupant::Member(history), .. }) =
+    ) -> Result<Check, StopCause> {
+        // A silent server or a newcomer shows no history.
+        let Ok(VisitResponse { occupant: Occupant::Member(history), .. }) =
             self.visit(server, None).await
         else {
-            return Ok(true);
+            return Ok(Check::Passed);
         };
+
         match compare(member, &history).await {
-            Finding::Nothing => return Ok(true),
+            Finding::Nothing => Ok(Check::Passed),
             Finding::Undecided => {
-                // All members that this one knows may have been replaced meanwhile.
-                self.reception.vouch_for(server, history.member);
-                return Ok(false);
+                // All members that this one knows may have been replaced meanwhile. It can then
+                // catch up only if its transport accepts a member that its log does not list.
+                self.handler.vouch_for(server, history.member);
+                Ok(Check::Undecided)
             }
             Finding::Removed => {
                 if goes_on_without_its_removal(member).await {
-                    self.sight(&server.name, history.cluster, &history);
+                    self.report_split_brain(&server.name, history.cluster, &history);
                 }
-                return Err(Verdict::Removed(server.name.clone()));
+                Err(StopCause::Removed(server.name.clone()))
             }
-            Finding::Parted => {}
+            Finding::Parted => {
+                self.check_split_brain(member, server, history)?;
+                Ok(Check::Passed)
+            }
         }
-        let (own, declaration) = (history_of(member), self.reception.declaration());
-        self.sight(&server.name, own.cluster, &history);
-        let theirs = history.share_of(&declaration, server);
-        let is_contested =
-            |share: &usize| *share < declaration.voters().count() && *share <= theirs;
-        let Some(share) = own_share(member, &declaration).filter(is_contested) else {
-            return Ok(true);
-        };
+    }
+
+    /// Reports that `server` has a `history` which has parted from that of `member`, and decides
+    /// which side gives way. Fails if `member` must stop.
+    fn check_split_brain<A: Application, M: Runtime>(
+        &self,
+        member: &LocalMember<A, M>,
+        server: &Declared,
+        history: History,
+    ) -> Result<(), StopCause> {
+        let own = history_of(member);
+        let declaration = self.handler.declaration();
+        self.report_split_brain(&server.name, own.cluster, &history);
+
+        // A new member cannot tell its share yet.
+        let Some(share) = own_share(member, &declaration) else { return Ok(()) };
+        // This cluster is exactly what the operator has declared.
+        if share == declaration.voters().count() {
+            return Ok(());
+        }
+        // The side with the larger share goes on. With equal shares, this side stops.
+        let other_share = history.share_of(&declaration, server);
+        if share > other_share {
+            return Ok(());
+        }
+
+        // Data is set aside only if the other side is clearly a later state of this cluster.
         let is_continued = history.cluster == own.cluster
             && history.members.contains(&own.member)
             && history.knows_members_of(&own);
-        Err(match is_continued && share < theirs {
-            true => Verdict::Outdated(server.name.clone()),
-            false => {
-                let (server, own) = (server.clone(), own.cluster);
-                Verdict::Contested(Box::new(Rival { server, history, own, declaration }))
-            }
-        })
+        if is_continued && share < other_share {
+            return Err(StopCause::Outdated(server.name.clone()));
+        }
+        let other = OtherCluster { server: server.clone(), history, own: own.cluster, declaration };
+        Err(StopCause::SplitBrain(Box::new(other)))
     }
 
-    fn sight(&self, name: &str, own: u64, other: &History) {
+    fn report_split_brain(&self, name: &str, own: u64, other: &History) {
         let text = format!(
-            "sighted a second cluster: {name} holds the data of {}; find out which of the two has \
+            "split brain detected: {name} holds the data of {}; find out which of the two has \
              the data that you need before you change either (see {})",
             describe(own, other),
-            self.reception.policy.guide
+            self.handler.policy.guide
         );
-        self.reception.journal().observe(EventKind::Sighting, name, text);
+        self.handler.journal().observe(EventKind::SplitBrain, name, text);
     }
 }
 
@@ -332,13 +386,17 @@ async fn goes_on_without_its_removal<A: Application, R: Runtime>(
         && member.handle().with_status(is_listed)
 }
 
+/// Compares the history of `member` with `other`. If `other` is ahead, the member first catches up
+/// with its own cluster, so that mere lag is not taken for a split brain.
 async fn compare<A: Application, R: Runtime>(
     member: &LocalMember<A, R>,
     other: &History,
 ) -> Finding {
+    // A member without entries has no history yet.
     if other.last == 0 {
         return Finding::Nothing;
     }
+
     let mut relation = history_of(member).relation_of(other);
     if relation == Relation::Ahead {
         // No entry is committed without the only voter, which therefore needs no barrier. It could
@@ -354,6 +412,7 @@ async fn compare<A: Application, R: Runtime>(
             return Finding::Undecided;
         }
     }
+
     match relation {
         Relation::Behind | Relation::Former => Finding::Nothing,
         Relation::HasRemoved => Finding::Removed,
@@ -368,12 +427,18 @@ fn own_share<A: Application, R: Runtime>(
     declaration: &Declaration,
 ) -> Option<usize> {
     let Status { id, configuration, .. } = member.handle().status();
-    let voters: Vec<Member> = (configuration.voters.iter())
+    if !configuration.is_member(id) {
+        return None;
+    }
+
+    let voters: Vec<Member> = configuration
+        .voters
+        .iter()
         .map(|voter| {
             let name = member.application().name_of(voter.0);
             Member { name, peer_urls: urls_of(&configuration, *voter), ..Member::default() }
         })
         .collect();
     let has_voter = |server: &&Declared| voters.iter().any(|voter| server.is(voter));
-    configuration.is_member(id).then(|| declaration.voters().filter(has_voter).count())
+    Some(declaration.voters().filter(has_voter).count())
 }

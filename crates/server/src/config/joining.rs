@@ -13,8 +13,8 @@ use super::tls::Tls;
 /// The shortest interval between backups. Names have milliseconds, and tests need no less.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// How a member finds out by itself whether to found a cluster, to join it, or to replace its
-/// former self.
+/// How a member finds out automatically whether to bootstrap a cluster, to join it, or to replace
+/// its former self.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Joining {
     /// The file that declares the members, in place of `--initial-cluster`.

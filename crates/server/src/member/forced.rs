@@ -1,4 +1,4 @@
-//! What `--force-new-cluster` does to the store, and that it acts once.
+//! A forced recovery (`--force-new-cluster`): what it does to the store, and that it acts once.
 //!
 //! The lost members may have given out revisions that this one never had. Clients keep them as
 //! fencing tokens, in caches and to resume watches, so the revision jumps past them. The jump is an
@@ -29,7 +29,7 @@ pub(super) fn command() -> Vec<u8> {
     payload.to_vec()
 }
 
-/// Whether this start has the flag, to be recorded for the next start.
+/// Whether this start has the flag, even if it is ignored. The next start needs to know that.
 pub(super) struct Forced {
     has_flag: bool,
 }
@@ -37,34 +37,37 @@ pub(super) struct Forced {
 impl Forced {
     /// Clears the flag in `config` if it must not act. `record` is `None` if the member has no log.
     ///
-    /// A start without the flag counts only once the log is open, so that a failed start by hand
-    /// does not arm a flag that is left in the unit. A directory that is marked as a clone never
-    /// gets that far, and forcing is its remedy, so there the start counts at once.
+    /// The flag acts again only after a start without it. Such a start normally counts once the log
+    /// is open ([`Forced::record`]). Otherwise a start by hand that fails would make a flag act
+    /// again that is left in the service's configuration. But a directory that is marked as a clone
+    /// never gets that far, and a forced recovery is its remedy, so there the start counts at once.
     pub(super) fn decide(
         config: &mut Config,
         record: Option<StateRecord<FileDisk>>,
     ) -> io::Result<Forced> {
         let has_flag = config.force_new_cluster;
-        match record {
-            None if has_flag => {
-                // Installers pass the flag at every start, and etcd ignores it too.
+        let Some(record) = record else {
+            // Installers pass the flag at every start, and etcd ignores it too.
+            if has_flag {
                 let directory = config.wal_dir.display();
                 tracing::warn!(%directory, "--force-new-cluster is ignored: this member has no data");
                 config.force_new_cluster = false;
             }
-            Some(record) if record.state().was_forced && has_flag => {
-                tracing::warn!(
-                    "--force-new-cluster is ignored: the last start had it, too; remove the flag; \
-                     to force a new cluster again, first start once without it"
-                );
-                config.force_new_cluster = false;
-            }
-            Some(record) if record.state().was_forced => {
-                if record.state().boots.copy_seen_by.is_some() {
-                    clear(&record)?;
-                }
-            }
-            None | Some(_) => {}
+            return Ok(Forced { has_flag });
+        };
+
+        let last_start_had_flag = record.state().was_forced;
+        if last_start_had_flag && has_flag {
+            tracing::warn!(
+                "--force-new-cluster is ignored: the last start had it, too; remove the flag; to \
+                 force a new cluster again, first start once without it"
+            );
+            config.force_new_cluster = false;
+        }
+
+        let is_marked_as_clone = record.state().boots.copy_seen_by.is_some();
+        if last_start_had_flag && !has_flag && is_marked_as_clone {
+            clear(&record)?;
         }
         Ok(Forced { has_flag })
     }
@@ -79,7 +82,9 @@ impl Forced {
                  writes; a standby keeps its revision"
             );
         }
-        match (self.has_flag, record.state().was_forced) {
+
+        let last_start_had_flag = record.state().was_forced;
+        match (self.has_flag, last_start_had_flag) {
             (true, false) => record.update(|state| state.was_forced = true),
             (false, true) => clear(record),
             _ => Ok(()),

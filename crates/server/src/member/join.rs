@@ -48,7 +48,7 @@ pub enum JoinError {
         /// Peer URLs that only the cluster has.
         unnamed: Vec<String>,
     },
-    /// This founding member has no data, and the voters that could recognise a lost disk do not
+    /// This initial member has no data, and the voters that could recognise a lost disk do not
     /// respond.
     #[error(
         "this server has no data, but the cluster counts it as a voter, and the members at {} \
@@ -96,20 +96,25 @@ pub(super) fn join(
     let own = config.own_urls()?;
     let others = config.initial.members.iter().flat_map(|member| &member.peer_urls);
     let others: Vec<String> = others.filter(|url| !own.contains(url)).map(Url::to_string).collect();
-    let is_founder = |id: u64| config.own().is_ok_and(|own| own.id.0 == id);
+    // Only the ID of an initial member follows from the flags. The cluster draws all others.
+    let is_initial_member = |id: u64| config.own().is_ok_and(|own| own.id.0 == id);
+
     let fetched = fetch_member_list(&others, &texts(own), Some(security), MEMBER_LIST_TIMEOUT);
-    let (member_list, unknown) = match (fetched, earlier) {
+    let (member_list, not_listed) = match (fetched, earlier) {
         (Ok(member_list), _) => (member_list, None),
-        // One side may use an IP address, and the other a host name.
+        // The list lacks this server's URLs as they are written. But one side may use an IP address
+        // and the other a host name, so the error counts only if the comparison below fails too.
         (Err(MemberListError::Unknown { own, member_list }), _) => {
             (member_list.clone(), Some(MemberListError::Unknown { own, member_list }))
         }
         // The cluster has listed this member, and will connect to it.
-        (Err(_), Some(earlier)) if !is_founder(earlier.member) => {
+        (Err(_), Some(earlier)) if !is_initial_member(earlier.member) => {
             return Ok((start::of_log(config, earlier), None));
         }
         (Err(error), _) => return Err(JoinError::Inquiry(error).into()),
     };
+
+    // Find this member in the list by its URLs, or else by the ID of the earlier start.
     let is_listed = |earlier: &Identity| {
         let is_same = |member: &MemberInfo| member.id.0 == earlier.member;
         member_list.cluster == earlier.cluster && member_list.members.iter().any(is_same)
@@ -119,10 +124,14 @@ pub(super) fn join(
         // Members have moved since that start.
         (Err(_), Some(earlier)) => start::of_log(config, earlier),
         (Err(error), None) => {
-            return Err(unknown.map_or(error, |inquiry| JoinError::Inquiry(inquiry).into()));
+            return Err(match not_listed {
+                Some(inquiry) => JoinError::Inquiry(inquiry).into(),
+                None => error,
+            });
         }
     };
-    if is_founder(start.member) {
+
+    if is_initial_member(start.member) {
         check_voters(&member_list, start.member, |address| {
             presence(address, Some(security), PRESENCE_TIMEOUT) == Presence::Member(start.cluster)
         })?;
@@ -135,7 +144,7 @@ pub(super) fn join(
     Ok((start, Some(member_list)))
 }
 
-/// Keeps a founding member that has lost its disk from electing a leader that lacks acknowledged
+/// Keeps an initial member that has lost its disk from electing a leader that lacks acknowledged
 /// writes.
 ///
 /// Such a member has the same ID as before, but has forgotten its entries. Only peers that have met
@@ -147,11 +156,19 @@ fn check_voters(
 ) -> Result<(), JoinError> {
     let voters = member_list.members.iter().filter(|member| member.is_voter);
     let majority = voters.clone().count() / 2 + 1;
-    // The responder has never met a quorum, and may need this vote for the first leader.
-    let is_new = member_list.keys.len() < majority;
-    if is_new || voters.clone().all(|voter| voter.id.0 != own) {
+
+    // The responder knows too few keys to have ever met a quorum, and may need this vote for the
+    // first leader.
+    if member_list.keys.len() < majority {
         return Ok(());
     }
+    // A learner elects nobody.
+    if voters.clone().all(|voter| voter.id.0 != own) {
+        return Ok(());
+    }
+
+    // The absent voters may start without ever having met this member. They are harmless only if
+    // they are no majority together with it.
     let is_absent = |voter: &&MemberInfo| {
         voter.id.0 != own && !voter.addresses.iter().any(|address| responds(address))
     };
@@ -159,6 +176,7 @@ fn check_voters(
     if absent.is_empty() || absent.len() + 1 < majority {
         return Ok(());
     }
+
     let absent = absent.into_iter().flat_map(|voter| voter.addresses.clone()).collect();
     Err(JoinError::VotersAbsent { absent })
 }
@@ -171,27 +189,36 @@ fn check_voters(
 fn match_member_list(config: &Config, member_list: MemberList) -> Result<Start, RunError> {
     let named = &config.initial.members;
     let own_urls = config.own_urls()?;
+
+    // Each member of the cluster takes its URLs out of those in the flags: either all or none.
     let mut own = None;
-    let mut left: Vec<&Url> = named.iter().flat_map(|member| &member.peer_urls).collect();
-    let mut unnamed = Vec::new();
+    let mut only_in_flags: Vec<&Url> = named.iter().flat_map(|member| &member.peer_urls).collect();
+    let mut only_in_cluster = Vec::new();
     for MemberInfo { id, addresses, .. } in &member_list.members {
         let urls: Vec<Url> = addresses.iter().filter_map(|url| url.parse().ok()).collect();
-        let before = left.clone();
-        if urls.is_empty() || !urls.iter().all(|url| remove_equivalent(&mut left, url)) {
-            left = before;
-            unnamed.extend_from_slice(addresses);
-        } else if same_addresses(own_urls, &urls) {
+        let Some(rest) = without_all(&only_in_flags, &urls) else {
+            only_in_cluster.extend_from_slice(addresses);
+            continue;
+        };
+        only_in_flags = rest;
+        if same_addresses(own_urls, &urls) {
             own = Some(id.0);
         }
     }
-    let Some(member) = own.filter(|_| left.is_empty()) else {
-        let surplus = left.into_iter().map(Url::to_string).collect();
-        let (cluster, named) = (member_list.members.len(), named.len());
-        return Err(match cluster < named {
-            true => JoinError::Count { cluster, named, surplus }.into(),
-            false => JoinError::Unmatched { named: surplus, unnamed }.into(),
-        });
+
+    // The flags must name this member, and nothing that the cluster lacks.
+    let member = match own {
+        Some(member) if only_in_flags.is_empty() => member,
+        _ => {
+            let surplus = only_in_flags.into_iter().map(Url::to_string).collect();
+            let cluster = member_list.members.len();
+            if cluster < named.len() {
+                return Err(JoinError::Count { cluster, named: named.len(), surplus }.into());
+            }
+            return Err(JoinError::Unmatched { named: surplus, unnamed: only_in_cluster }.into());
+        }
     };
+
     let members = member_list.members.into_iter();
     let members =
         members.map(|member| MemberAddress { id: member.id, addresses: member.addresses });
@@ -204,6 +231,22 @@ fn match_member_list(config: &Config, member_list: MemberList) -> Result<Start, 
         initial_cluster_state: InitialClusterState::Join,
         peer_keys: member_list.keys,
     })
+}
+
+/// Returns `named` without an equivalent of each of a member's `urls`. `None` if `named` lacks one
+/// of them, or if the member has no URL.
+fn without_all<'a>(named: &[&'a Url], urls: &[Url]) -> Option<Vec<&'a Url>> {
+    if urls.is_empty() {
+        return None;
+    }
+    let mut rest = named.to_vec();
+    for url in urls {
+        let was_named = remove_equivalent(&mut rest, url);
+        if !was_named {
+            return None;
+        }
+    }
+    Some(rest)
 }
 
 #[cfg(test)]

@@ -42,7 +42,9 @@ use jangada_etcd::{ApiService, Settings};
 use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
 use jangada_ops::audit::AuditLog;
-use jangada_ops::joining::{ExitCause, IfRemoved, Joiner, NextStep, Rival, Start, Verdict};
+use jangada_ops::joining::{
+    ExitCause, IfRemoved, Joiner, NextStep, OtherCluster, Start, StopCause,
+};
 use jangada_ops::traces::Tracer;
 use jangada_ops::{LocalMemberOptions, Metrics, Startup, TokioRuntime, broken, names};
 use jangada_store::{
@@ -80,7 +82,7 @@ pub enum RunError {
     Join(#[from] JoinError),
     /// A declared server has shown that the member must not go on.
     #[error(transparent)]
-    Verdict(#[from] Verdict),
+    MustStop(#[from] StopCause),
     /// The operating system refused a resource.
     #[error("the operating system refused a resource: {0}")]
     System(#[from] std::io::Error),
@@ -135,16 +137,16 @@ fn run_members(
 ) -> Result<(), RunError> {
     config.read_members_file()?;
     let joiner = joining::joiner(&config, audit_log)?;
-    let mut rival = None;
+    let mut other_cluster = None;
     loop {
-        let joining = joiner.as_ref().map(|joiner| (joiner, rival.take()));
+        let joining = joiner.as_ref().map(|joiner| (joiner, other_cluster.take()));
         let cause = match run_member(config.clone(), joining, audit_log.cloned(), tracer.cloned()) {
             Ok(()) => {
                 tracing::info!("stopped");
                 return Ok(());
             }
             Err(RunError::Node(error)) => ExitCause::Node(error),
-            Err(RunError::Verdict(verdict)) => ExitCause::Verdict(verdict),
+            Err(RunError::MustStop(stop_cause)) => ExitCause::Server(stop_cause),
             Err(error) => return Err(error),
         };
         let Some(joiner) = &joiner else { return exit(cause) };
@@ -154,7 +156,7 @@ fn run_members(
         let is_declared = file.is_ok() && config.own().is_ok();
         let if_removed = if is_declared { IfRemoved::Rejoin } else { IfRemoved::Exit };
         match joiner.after_stop(&cause, if_removed) {
-            NextStep::StandBy(other) => rival = Some(*other),
+            NextStep::StandBy(other) => other_cluster = Some(*other),
             NextStep::Restart => {}
             NextStep::Rejoin => joining::vacate(&config)?,
             NextStep::Discard => joining::discard(&config)?,
@@ -170,12 +172,12 @@ fn run_members(
 fn exit(cause: ExitCause) -> Result<(), RunError> {
     let error = match cause {
         ExitCause::Node(error) => RunError::Node(error),
-        ExitCause::Verdict(verdict) => RunError::Verdict(verdict),
+        ExitCause::Server(stop_cause) => RunError::MustStop(stop_cause),
     };
     match error {
         // It has stopped as intended, so that is no error.
         RunError::Node(NodeError::Ended(StopReason::Removed(_)))
-        | RunError::Verdict(Verdict::Removed(_)) => {
+        | RunError::MustStop(StopCause::Removed(_)) => {
             tracing::warn!("the member has been permanently removed from the cluster");
             eprintln!("jangada: {error}");
             Ok(())
@@ -184,10 +186,11 @@ fn exit(cause: ExitCause) -> Result<(), RunError> {
     }
 }
 
-/// `joining` is set if members join by themselves, with the rival that has stopped the last member.
+/// `joining` is set if members join automatically. It has the other cluster if a split brain has
+/// stopped the last member.
 fn run_member(
     mut config: Config,
-    joining: Option<(&Joiner, Option<Rival>)>,
+    joining: Option<(&Joiner, Option<OtherCluster>)>,
     audit_log: Option<AuditLog>,
     tracer: Option<Tracer>,
 ) -> Result<(), RunError> {
@@ -204,8 +207,8 @@ fn run_member(
     let root_password = config.root_password_file.as_deref().map(root_user::read_password);
     let root_password = root_password.transpose()?;
     let mut arranged = None;
-    if let Some((joiner, Some(rival))) = &joining {
-        if !joining::stand_by(&config, &listeners, joiner, rival)? {
+    if let Some((joiner, Some(other_cluster))) = &joining {
+        if !joining::stand_by(&config, &listeners, joiner, other_cluster)? {
             return Ok(());
         }
         config.read_members_file()?;
@@ -216,7 +219,7 @@ fn run_member(
     if let Some(joiner) = joiner.filter(|_| !has_log) {
         match joining::wait(&config, &listeners, joiner)? {
             Outcome::Admitted(start, member_list) => arranged = Some((start, Some(member_list))),
-            Outcome::Founds(start) => arranged = Some((start, None)),
+            Outcome::Bootstrap(start) => arranged = Some((start, None)),
             Outcome::Restored => has_log = true,
             Outcome::Stopped => return Ok(()),
         }
@@ -273,11 +276,11 @@ fn run_member(
     node.known_applied = clean_shutdown.recorded_index().unwrap_or_default();
     node.visits = joiner.map(Joiner::visits);
     let opened = jangada::raw::open(node, machine)?;
-    if let Some(reception) = joiner.map(Joiner::reception) {
-        reception.host(ids.0, opened.handle());
-        metrics.journal.get_or_init(|| Arc::clone(reception.journal()));
+    if let Some(handler) = joiner.map(Joiner::visit_handler) {
+        handler.host(ids.0, opened.handle());
+        metrics.journal.get_or_init(|| Arc::clone(handler.journal()));
         if config.force_new_cluster {
-            reception.journal().record_force();
+            handler.journal().record_force();
         }
     }
     forced.record(&config, &opened.record())?;

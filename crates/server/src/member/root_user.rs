@@ -1,6 +1,6 @@
 //! Enables authentication before a member serves clients (`--root-password-file`).
 //!
-//! A cluster that founds itself has no operator at hand to run `auth enable`, and would be open
+//! A cluster that bootstraps itself has no operator at hand to run `auth enable`, and would be open
 //! until one came. The member therefore makes the same calls itself, whenever it starts and finds
 //! authentication off. Each of them may be repeated, so several members can do so at once, and a
 //! crash in between needs no repair.

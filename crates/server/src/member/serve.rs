@@ -124,19 +124,19 @@ pub(super) async fn serve(
         publish(api.clone(), config, record).await;
         std::future::pending::<Result<Infallible, RunError>>().await
     };
-    let (ended, verdict) = tokio::select! {
+    let (ended, stop_cause) = tokio::select! {
         biased;
         Err(error) = serving => match error {
-            RunError::Verdict(verdict) => (None, Some(verdict)),
+            RunError::MustStop(stop_cause) => (None, Some(stop_cause)),
             error => return Err(error),
         },
-        verdict = watching => (None, Some(verdict)),
+        stop_cause = watching => (None, Some(stop_cause)),
         () = signals.stop() => (None, None),
         ended = &mut member => (Some(ended), None),
     };
-    tracing::info!(by_itself = ended.is_some() || verdict.is_some(), "stopping");
+    tracing::info!(by_itself = ended.is_some() || stop_cause.is_some(), "stopping");
     let orderly = async {
-        if verdict.is_some() {
+        if stop_cause.is_some() {
             // It must acknowledge no further write.
             handle.stop();
         } else if ended.is_none() {
@@ -147,7 +147,7 @@ pub(super) async fn serve(
         let ended = match ended {
             Some(ended) => ended,
             None => {
-                if let Some(backups) = backups.filter(|_| verdict.is_none()) {
+                if let Some(backups) = backups.filter(|_| stop_cause.is_none()) {
                     backups.upload_last_changes().await;
                 }
                 handle.stop();
@@ -160,7 +160,7 @@ pub(super) async fn serve(
         stopped.map_err(std::io::Error::other)??;
         record_clean_shutdown(&clean_shutdown, &handle, &api);
         ended?;
-        verdict.map_or(Ok(()), |verdict| Err(verdict.into()))
+        stop_cause.map_or(Ok(()), |stop_cause| Err(stop_cause.into()))
     };
     tokio::select! {
         ended = orderly => ended,

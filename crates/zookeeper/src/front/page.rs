@@ -53,9 +53,9 @@ pub(super) fn ensemble(context: &Context) -> Value {
     });
     let figures: Value =
         status::figures(context).into_iter().map(|(name, _, value)| (name, value)).collect();
-    let reception = context.servers.joiner.reception();
-    let notices = reception.journal().notices().into_iter().map(|notice| notice.text);
-    let waits = Some(reception.reason()).filter(|reason| !reason.is_empty());
+    let handler = context.servers.joiner.visit_handler();
+    let notices = handler.journal().notices().into_iter().map(|notice| notice.text);
+    let waits = Some(handler.reason()).filter(|reason| !reason.is_empty());
     let waits = waits.map(|reason| format!("this server waits: {reason}"));
     json!({
         "notices": waits.into_iter().chain(notices).collect::<Value>(),

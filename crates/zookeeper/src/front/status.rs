@@ -190,7 +190,7 @@ pub(super) fn metrics(context: &Context) -> String {
     if let Some(member) = context.member.get() {
         context.metrics.expose(&mut exposition, member);
     } else {
-        context.servers.joiner.reception().journal().expose(&mut exposition);
+        context.servers.joiner.visit_handler().journal().expose(&mut exposition);
     }
     if let Some(log) = &context.audit_log {
         log.expose(&mut exposition);

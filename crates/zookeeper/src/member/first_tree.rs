@@ -1,6 +1,6 @@
 //! Sends a new cluster its first tree: an empty one, ZooKeeper's, or that of a backup.
 //!
-//! Any founder whose data is good enough may send the tree, whether it leads or not. Two senders
+//! Any initial member whose data is good enough may send the tree, even as a follower. Two senders
 //! would keep restarting each other's attempts, so they take turns, in the order of
 //! [`Terms::senders`]. The first begins at once. The others begin if no part has arrived for a
 //! while, which is longer for each, and whoever sees another's attempt gives way. So a sender that
@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use jangada::ProposeError;
 use jangada_ops::backup::{BackupError, Key, Location, Moment, Repository, RestorePlan, restore};
-use jangada_ops::joining::{EventKind, Site};
+use jangada_ops::joining::{EventKind, VisitTransport};
 use jangada_ops::{Cluster, Runtime};
 
-use super::founding::Terms;
+use super::bootstrap::Terms;
 use super::moving::Mover;
 use super::{COMMAND_VERSION, RunError};
 use crate::config::Config;
@@ -50,59 +50,96 @@ const ENSEMBLE_BASE: i64 = 1 << 32;
 /// Reads the backup that a server is to restore. It blocks the calling thread.
 pub type Restore = Arc<dyn Fn() -> Result<FirstTree, BackupError> + Send + Sync>;
 
-impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
+impl<F: FileSystem, S: VisitTransport, R: Runtime> Mover<'_, F, S, R> {
     /// Returns once the cluster has its first tree, and sends that in this server's turn. `tree` is
     /// what the server has read of its files already.
     pub(super) async fn await_first_tree(
         &self,
         tree: &mut Option<FirstTree>,
     ) -> Result<(), RunError> {
-        let Mover { member, servers, identity, .. } = *self;
+        let Mover { member, identity, .. } = *self;
         let terms = &identity.terms;
-        let mut turn = match terms.origin {
-            Origin::Backup => (terms.is_founder && self.restore.is_some()).then_some(0),
-            _ => terms.senders.iter().position(|sender| *sender == servers.own),
-        };
-        let (mut seen, mut since, mut reported) = (self.phase(), member.now(), member.now());
+        let mut turn = self.first_turn();
+        let mut last_phase = self.phase();
+        // The wait for a turn counts only the time with a leader and without a new part.
+        let mut quiet_since = member.now();
+        let mut reported_at = member.now();
+
         while let phase @ Phase::Loading { parts, .. } = self.phase() {
             let has_leader = member.status().leader.is_some();
-            if phase != seen {
-                reported = member.now();
+            if phase != last_phase {
+                last_phase = phase;
+                quiet_since = member.now();
+                reported_at = member.now();
             }
-            if phase != seen || !has_leader {
-                (seen, since) = (phase, member.now());
+            if !has_leader {
+                quiet_since = member.now();
             }
-            let is_due = turn.filter(|_| has_leader).is_some_and(|turn| {
-                let turns = turn.max((parts > 0).into()).min(TURNS_MAX) as u32;
-                member.now() >= since + turns * TURN_TIMEOUTS * member.election_timeout()
-            });
-            // Without the barrier, a member that lags would take the tree for missing.
-            if !is_due || member.read_barrier().await.is_err() || self.phase() != seen {
-                if terms.is_founder && member.now() >= reported + REPORT_INTERVAL {
-                    reported = member.now();
+
+            let is_due = match turn {
+                Some(turn) if has_leader => {
+                    member.now() >= quiet_since + self.patience(turn, parts)
+                }
+                _ => false,
+            };
+            if !is_due || !self.is_still_in(last_phase).await {
+                if terms.is_initial_member && member.now() >= reported_at + REPORT_INTERVAL {
+                    reported_at = member.now();
                     self.report_wait(terms);
                 }
                 member.pause(INTERVAL).await;
-            } else if let Some(tree) = tree {
-                self.send(tree).await?;
-                (turn, since) = (turn.map(|turn| turn + 1), member.now());
-            } else {
-                *tree = Some(self.read().await?);
+                continue;
             }
+
+            // Reading takes a while, so the next round checks again whether it is still this
+            // server's turn.
+            let Some(tree) = tree else {
+                *tree = Some(self.read().await?);
+                continue;
+            };
+
+            // If the attempt succeeds, the loop ends. If not, this server waits longer next time.
+            self.send(tree).await?;
+            turn = turn.map(|turn| turn + 1);
+            quiet_since = member.now();
         }
         Ok(())
+    }
+
+    /// How many senders come before this server; `None` if it never sends the tree.
+    fn first_turn(&self) -> Option<usize> {
+        let terms = &self.identity.terms;
+        match terms.origin {
+            Origin::Backup if terms.is_initial_member && self.restore.is_some() => Some(0),
+            Origin::Backup => None,
+            _ => terms.senders.iter().position(|sender| *sender == self.servers.own),
+        }
+    }
+
+    /// For how long no part must arrive before the sender with this `turn` begins, if an attempt
+    /// has delivered so many `parts`.
+    fn patience(&self, turn: usize, parts: u64) -> Duration {
+        // Even the first sender gives an attempt that is under way one turn to go on.
+        let turns = if parts > 0 { turn.max(1) } else { turn };
+        turns.min(TURNS_MAX) as u32 * TURN_TIMEOUTS * self.member.election_timeout()
+    }
+
+    /// Whether the cluster, and not only this member, is still in `phase`. Without the barrier, a
+    /// member that lags would take the tree for missing.
+    async fn is_still_in(&self, phase: Phase) -> bool {
+        self.member.read_barrier().await.is_ok() && self.phase() == phase
     }
 
     fn report_wait(&self, Terms { origin, senders, .. }: &Terms) {
         let reason = match origin {
             Origin::Backup => {
-                "it was founded to restore a backup; if that has failed, start any of its servers \
-                 with --restore-from"
+                "it was bootstrapped to restore a backup; if that has failed, start any of its \
+                 servers with --restore-from"
                     .to_owned()
             }
             _ => format!(
-                "it needs a majority of its founders, with one of the servers {senders:?}, which \
-                 have all the data; start them"
+                "it needs a majority of its initial members, with one of the servers {senders:?}, \
+                 which have all the data; start them"
             ),
         };
         let text = format!(
@@ -110,7 +147,7 @@ impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
              remove their folders jangada to begin again"
         );
         tracing::warn!("{text}");
-        self.servers.joiner.reception().journal().set_waits(&[text]);
+        self.servers.joiner.visit_handler().journal().set_waits(&[text]);
     }
 
     /// What the cluster begins with if this server sends the tree.
@@ -124,7 +161,8 @@ impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
     }
 
     async fn read(&self) -> Result<FirstTree, RunError> {
-        let (files, restore) = (self.files.clone(), self.restore.clone());
+        let files = self.files.clone();
+        let restore = self.restore.clone();
         Ok(match self.own_origin() {
             Origin::Empty if self.identity.ensemble().servers.is_empty() => FirstTree::empty(0),
             Origin::Empty => FirstTree::empty(ENSEMBLE_BASE),
@@ -143,8 +181,12 @@ impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
         let Mover { member, servers, identity, .. } = *self;
         let version = if servers.has_reconfig { tree.base } else { 0 };
         let ensemble = Ensemble { version, ..identity.ensemble().clone() };
-        let (own, origin) = (servers.joiner.random()?, self.own_origin());
-        let mut proposals = (tree.commands(own, &ensemble, origin))
+        let own_attempt = servers.joiner.random()?;
+        let origin = self.own_origin();
+
+        // Each part that is applied makes room for the next.
+        let mut proposals = tree
+            .commands(own_attempt, &ensemble, origin)
             .map(|command| member.handle().propose_buffer(command, COMMAND_VERSION));
         let mut in_flight: VecDeque<_> = proposals.by_ref().take(PARTS_IN_FLIGHT).collect();
         while let Some(oldest) = in_flight.pop_front() {
@@ -156,28 +198,33 @@ impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
                     tracing::warn!(%error, "the first tree has not arrived, and will be sent again");
                     break;
                 }
-                (Ok(()), Phase::Loading { attempt, .. }) if attempt == own => {
+                (Ok(()), Phase::Loading { attempt, .. }) if attempt == own_attempt => {
                     in_flight.extend(proposals.next());
                 }
+                // The tree is complete, or another sender has taken over.
                 (Ok(()), _) => break,
             }
         }
+
         if self.with_state(|state| state.is_open() && state.origin() == origin) {
-            let (event, doubt) = match origin {
-                Origin::Empty => (EventKind::Founding, ""),
-                Origin::Backup => (EventKind::Restore, ""),
-                Origin::Files { position, is_complete: false } if position.zxid > 0 => (
-                    EventKind::Import,
-                    "; no majority of the servers had files, so acknowledged writes may be missing",
-                ),
-                Origin::Files { .. } => (EventKind::Import, ""),
-            };
-            let nodes = tree.tree.totals().nodes;
-            let text =
-                format!("the ensemble has its first tree: {origin}, with {nodes} nodes{doubt}");
-            servers.joiner.reception().journal().record(event, text);
+            self.record_first_tree(tree, origin);
         }
         Ok(())
+    }
+
+    fn record_first_tree(&self, tree: &FirstTree, origin: Origin) {
+        let (event, doubt) = match origin {
+            Origin::Empty => (EventKind::Bootstrap, ""),
+            Origin::Backup => (EventKind::Restore, ""),
+            Origin::Files { position, is_complete: false } if position.zxid > 0 => (
+                EventKind::Import,
+                "; no majority of the servers had files, so acknowledged writes may be missing",
+            ),
+            Origin::Files { .. } => (EventKind::Import, ""),
+        };
+        let nodes = tree.tree.totals().nodes;
+        let text = format!("the ensemble has its first tree: {origin}, with {nodes} nodes{doubt}");
+        self.servers.joiner.visit_handler().journal().record(event, text);
     }
 }
 

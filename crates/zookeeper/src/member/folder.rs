@@ -19,7 +19,7 @@ use jangada_ops::joining::{Admission, holds_data};
 use serde::{Deserialize, Serialize};
 
 use super::RunError;
-use super::founding::Terms;
+use super::bootstrap::Terms;
 use crate::ensemble::Ensemble;
 use crate::state::Position;
 
@@ -81,11 +81,15 @@ impl Folder {
     /// Creates the folder in `log_dir` if it is missing, and locks it.
     pub(crate) fn open(data_dir: &Path, log_dir: &Path) -> Result<Folder, RunError> {
         let path = log_dir.join("jangada");
-        let created = fs::create_dir_all(log_dir).and_then(|()| create_private(&path));
-        let lock = created.and_then(|()| File::create(path.join("lock")));
+        let create_lock = || {
+            fs::create_dir_all(log_dir)?;
+            create_private(&path)?;
+            File::create(path.join("lock"))
+        };
         let unusable = |problem| RunError::Folder { path: path.clone(), problem };
-        let lock = lock.map_err(|error| unusable(format!("{error}; check its owner")))?;
+        let lock = create_lock().map_err(|error| unusable(format!("{error}; check its owner")))?;
         lock.try_lock().map_err(|_| unusable("another server runs on it".to_owned()))?;
+
         let folder = Folder { path, _lock: lock };
         folder.link_from(data_dir).map_err(|error| folder.unusable(error))?;
         Ok(folder)
@@ -105,6 +109,7 @@ impl Folder {
                     other.display()
                 )));
             }
+            // Whatever else is there has no member's data, and makes way for the link.
             _ if link.is_symlink() => fs::remove_file(&link)?,
             _ => remove(&link)?,
         }
@@ -130,33 +135,38 @@ impl Folder {
     /// An identity without a log is ignored. The log may have been deleted, and a member must not
     /// return without its votes and entries (member invariant 1).
     pub(crate) fn identity(&self) -> Result<Option<Identity>, RunError> {
-        let has_log = match FileDisk::read_only(self.log()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-            disk => Wal::exists(&disk.map_err(|error| self.unusable(error))?)
-                .map_err(|error| self.unusable(error))?,
-        };
-        if !has_log {
+        if !self.has_log()? {
             return Ok(None);
         }
-        let read = fs::read(self.identity_path()).and_then(|text| {
-            let json: serde_json::Value = serde_json::from_slice(&text)?;
-            let other = json["version"].as_u64().filter(|version| *version != u64::from(VERSION));
-            Ok(match other {
-                Some(version) => Err(version),
-                None => Ok(serde_json::from_value(json)?),
-            })
-        });
-        let problem = match read {
-            Ok(Ok(identity)) => return Ok(Some(identity)),
-            Ok(Err(version)) => {
-                format!("has the version {version}; start the program that wrote it")
-            }
-            Err(error) => format!(
-                "is unreadable ({error}); if a majority of the other servers runs, move the folder \
-                 away, and this server will join them again"
-            ),
+
+        let unreadable = |error: io::Error| {
+            self.unusable(format!(
+                "member/identity.json is unreadable ({error}); if a majority of the other servers \
+                 runs, move the folder away, and this server will join them again"
+            ))
         };
-        Err(self.unusable(format!("member/identity.json {problem}")))
+        let text = fs::read(self.identity_path()).map_err(unreadable)?;
+        let json: serde_json::Value =
+            serde_json::from_slice(&text).map_err(|error| unreadable(error.into()))?;
+
+        // The version is checked first, because another one may have other fields.
+        if let Some(version) = json["version"].as_u64()
+            && version != u64::from(VERSION)
+        {
+            return Err(self.unusable(format!(
+                "member/identity.json has the version {version}; start the program that wrote it"
+            )));
+        }
+        let identity = serde_json::from_value(json).map_err(|error| unreadable(error.into()))?;
+        Ok(Some(identity))
+    }
+
+    fn has_log(&self) -> Result<bool, RunError> {
+        match FileDisk::read_only(self.log()) {
+            Ok(disk) => Wal::exists(&disk).map_err(|error| self.unusable(error)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(self.unusable(error)),
+        }
     }
 
     /// Replaces the identity atomically and durably.
@@ -169,6 +179,7 @@ impl Folder {
             file.write_all(&serde_json::to_vec_pretty(identity)?)?;
             file.sync_all()?;
             fs::rename(&new, path)?;
+            // `member`, `jangada` and its parent may each have a new entry.
             self.member().ancestors().take(3).try_for_each(sync)
         };
         save().map_err(|error: io::Error| self.unusable(error))
@@ -178,16 +189,18 @@ impl Folder {
     /// and any older `member.former` is deleted.
     pub(crate) fn vacate(&self) -> Result<(), RunError> {
         let log = FileDisk::read_only(self.log()).map_err(|error| self.unusable(error))?;
-        match holds_data(&log).map_err(|error| self.unusable(error))? {
-            true => self.rename_member(&self.former()),
-            false => self.discard(),
+        if holds_data(&log).map_err(|error| self.unusable(error))? {
+            self.rename_member(&self.former())
+        } else {
+            self.discard()
         }
     }
 
     /// Makes this server a newcomer whose data is all in ZooKeeper's files, so that nothing here
-    /// keeps it from founding a cluster.
+    /// keeps it from bootstrapping a cluster.
     pub(crate) fn retire(&self) -> Result<(), RunError> {
         let retired = self.path.join("member.handed-back");
+        // `member.former` would prevent a bootstrap, so it is kept inside the retired directory.
         if self.has_former_data() {
             let kept = self.member().join(FORMER);
             fs::rename(self.former(), kept).map_err(|error| self.unusable(error))?;
@@ -195,20 +208,28 @@ impl Folder {
         self.rename_member(&retired)
     }
 
+    /// Durably renames `member` to `path`, and deletes what was there.
     fn rename_member(&self, path: &Path) -> Result<(), RunError> {
-        let moved = remove(path).and_then(|()| fs::rename(self.member(), path));
-        moved.and_then(|()| sync(&self.path)).map_err(|error| self.unusable(error))
+        let rename = || {
+            remove(path)?;
+            fs::rename(self.member(), path)?;
+            sync(&self.path)
+        };
+        rename().map_err(|error| self.unusable(error))
     }
 
     /// Deletes the files of a member that has no entries. The folder is renamed first, so that a
     /// crash cannot leave half of the files in `member`.
     pub(crate) fn discard(&self) -> Result<(), RunError> {
         let unused = self.path.join("member.unused");
-        let mut discarded = remove(&unused);
-        if self.member().exists() {
-            discarded = discarded.and_then(|()| fs::rename(self.member(), &unused));
-        }
-        discarded.and_then(|()| remove(&unused)).map_err(|error| self.unusable(error))
+        let discard = || {
+            remove(&unused)?;
+            if self.member().exists() {
+                fs::rename(self.member(), &unused)?;
+            }
+            remove(&unused)
+        };
+        discard().map_err(|error| self.unusable(error))
     }
 
     /// Returns the error that reports `problem` with this folder.

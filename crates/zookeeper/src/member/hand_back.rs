@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use jangada::NodeId;
-use jangada_ops::joining::TcpSite;
+use jangada_ops::joining::TcpVisitTransport;
 use jangada_ops::membership::Connection;
 use jangada_ops::{Cluster, Runtime, TokioRuntime};
 use serde::{Deserialize, Serialize};
@@ -67,7 +67,9 @@ pub fn hand_back(config: &Config, mut report: impl FnMut(&HandBack)) -> Result<H
     let lock = || -> io::Result<File> {
         let file = File::options().write(true).open(&path)?;
         file.lock()?;
-        file.set_len(0).map(|()| file)
+        // The answer to an earlier request must not be taken for this one's.
+        file.set_len(0)?;
+        Ok(file)
     };
     let _lock = lock().map_err(|error| RunError::Folder {
         path: path.clone(),
@@ -76,15 +78,22 @@ pub fn hand_back(config: &Config, mut report: impl FnMut(&HandBack)) -> Result<H
              a folder on all servers, nothing has moved, and you can simply start ZooKeeper"
         ),
     })?;
-    let (mut last, mut deadline) = (HandBack::Asked, Instant::now() + ANSWER_TIMEOUT);
+
+    // The lock is the request. Follow what the server writes into the file.
+    let mut last = HandBack::Asked;
+    let mut deadline = Instant::now() + ANSWER_TIMEOUT;
     loop {
         std::thread::sleep(INTERVAL);
-        // The server may be in the middle of a write.
-        let read = serde_json::from_slice(&fs::read(&path)?).ok();
-        if let Some(next) = read.filter(|next| *next != last) {
+        // A file that does not parse is skipped: the server may be in the middle of a write.
+        let read = serde_json::from_slice::<HandBack>(&fs::read(&path)?);
+        if let Ok(next) = read
+            && next != last
+        {
             report(&next);
-            (last, deadline) = (next, Instant::now() + PROGRESS_TIMEOUT);
+            last = next;
+            deadline = Instant::now() + PROGRESS_TIMEOUT;
         }
+
         let is_final = match &last {
             HandBack::Refused(_) => true,
             HandBack::Closed { is_under_way, .. } => !is_under_way,
@@ -98,7 +107,7 @@ pub fn hand_back(config: &Config, mut report: impl FnMut(&HandBack)) -> Result<H
 
 /// The server's side of the file.
 pub(crate) struct Requests<'a> {
-    mover: &'a Mover<'a, LocalFiles, TcpSite, TokioRuntime>,
+    mover: &'a Mover<'a, LocalFiles, TcpVisitTransport, TokioRuntime>,
     path: PathBuf,
 }
 
@@ -106,7 +115,7 @@ impl<'a> Requests<'a> {
     /// Creates the file, so that it belongs to the server's user.
     pub(crate) fn open(
         config: &Config,
-        mover: &'a Mover<'a, LocalFiles, TcpSite, TokioRuntime>,
+        mover: &'a Mover<'a, LocalFiles, TcpVisitTransport, TokioRuntime>,
     ) -> Requests<'a> {
         let path = path_of(config);
         if let Err(error) = File::create(&path) {
@@ -135,8 +144,10 @@ impl<'a> Requests<'a> {
             self.asked().await;
             let (ready, waiting): (_, Vec<_>) = self.mover.with_state(|state| {
                 let servers = &state.ensemble().servers;
-                let alone = servers.is_empty().then_some(self.mover.servers.own);
-                let all = servers.keys().copied().chain(alone);
+                // The ensemble of a standalone server lists nobody.
+                let standalone =
+                    if servers.is_empty() { Some(self.mover.servers.own) } else { None };
+                let all = servers.keys().copied().chain(standalone);
                 all.partition(|server| state.handed_back().contains(server))
             });
             let is_under_way = self.mover.member.members().iter().any(|member| {
@@ -147,6 +158,7 @@ impl<'a> Requests<'a> {
         }
     }
 
+    /// Returns once the command holds the lock on the file.
     async fn asked(&self) {
         loop {
             TokioRuntime.pause(INTERVAL).await;
@@ -159,7 +171,8 @@ impl<'a> Requests<'a> {
     }
 
     async fn answer(&self, progress: &HandBack) {
-        let (path, text) = (self.path.clone(), serde_json::to_vec(progress));
+        let path = self.path.clone();
+        let text = serde_json::to_vec(progress);
         if let Err(error) = TokioRuntime.compute(move || fs::write(path, text?)).await {
             tracing::warn!(%error, "cannot answer --hand-back");
         }

@@ -1,25 +1,25 @@
 //! Makes a server a member of its cluster, and runs the member's background tasks.
 //!
-//! ZooKeeper's operators expect the same `zoo.cfg` to found an ensemble, to join one, and to repair
-//! a server whose disk was wiped. But Raft is unsafe if a member returns without its votes and
-//! entries. So `myid` only names a server, and a server becomes a new member with a new ID whenever
-//! it starts without data. For example, server 2 is the member `0x9a41_77c3_0000_0002` until its
-//! disk is wiped. The leader then removes that member, and adds server 2 again as
+//! ZooKeeper's operators expect the same `zoo.cfg` to bootstrap an ensemble, to join one, and to
+//! repair a server whose disk was wiped. But Raft is unsafe if a member returns without its votes
+//! and entries. So `myid` only names a server, and a server becomes a new member with a new ID
+//! whenever it starts without data. For example, server 2 is the member `0x9a41_77c3_0000_0002`
+//! until its disk is wiped. The leader then removes that member, and adds server 2 again as
 //! `0x1be0_5d0f_0000_0002`.
 //!
 //! A server without data is a *newcomer*, which waits until another server admits it: either the
-//! founder of a new cluster (`founding.rs`), or the leader of an existing one (`roster.rs`). The
-//! mechanism is that of `jangada_ops::joining`, with ZooKeeper's policy (`servers.rs`).
+//! one that bootstraps a cluster (`bootstrap.rs`), or the leader of an existing one (`roster.rs`).
+//! The mechanism is that of `jangada_ops::joining`, with ZooKeeper's policy (`servers.rs`).
 //!
 //! Invariants:
 //! 1. A member ID is given to one process only.
-//! 2. A newcomer accepts one admission. Of two rival foundings, at most one gets a majority.
+//! 2. A newcomer accepts one admission. Of two concurrent bootstraps, at most one gets a majority.
 //! 3. Data with log entries is never deleted, only set aside.
 
 mod application;
+pub(crate) mod bootstrap;
 pub(crate) mod first_tree;
 pub(crate) mod folder;
-pub(crate) mod founding;
 pub(crate) mod hand_back;
 pub(crate) mod moving;
 pub(crate) mod roster;

@@ -2,7 +2,8 @@
 //! it runs in the simulator too.
 //!
 //! 1. A newcomer offers the position of its files, and reads them while it waits ([`arrive`]).
-//! 2. A founder sends its tree through the log (`first_tree.rs`). The last part commits the move.
+//! 2. An initial member sends its tree through the log (`first_tree.rs`). The last part commits the
+//!    move.
 //! 3. Each member fences ZooKeeper's folders, and only then serves ([`Mover::move_in`]).
 //! 4. For the way back, one command closes the tree ([`Mover::close`]). Each member that applies it
 //!    writes the tree into ZooKeeper's folder, and notes that in the log ([`Mover::hand_back`]). It
@@ -19,12 +20,12 @@ use std::cell::Cell;
 use std::future::pending;
 use std::time::Duration;
 
-use jangada_ops::joining::{Arrival, EventKind, Holdings, Site, Source};
+use jangada_ops::joining::{Arrival, EventKind, LocalData, Source, VisitTransport};
 use jangada_ops::{LocalMember, Runtime};
 
+use super::bootstrap::bootstrap;
 use super::first_tree::Restore;
 use super::folder::Identity;
-use super::founding::found;
 use super::servers::Servers;
 use super::{COMMAND_VERSION, RunError, TreeApplication};
 use crate::ensemble::Ensemble;
@@ -37,23 +38,27 @@ const TICK: Duration = Duration::from_millis(100);
 /// The pause after a failure to write ZooKeeper's folder, such as on a full disk.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// Waits as a newcomer until this server is admitted or has founded a cluster. `file` lists its
-/// ensemble, and `holdings` says what it has besides ZooKeeper's `files`. Returns its identity,
-/// which the caller must save, and the tree in those files if it has read that.
+/// Waits as a newcomer until this server is admitted or has bootstrapped a cluster. `file` lists
+/// its ensemble, and `local_data` says what it has besides ZooKeeper's `files`. Returns its
+/// identity, which the caller must save, and the tree in those files if it has read that.
 ///
 /// # Errors
 /// The files are damaged, or have writes that the ensemble lacks.
-pub async fn arrive<F: FileSystem, S: Site, R: Runtime>(
+pub async fn arrive<F: FileSystem, S: VisitTransport, R: Runtime>(
     servers: &Servers<S, R>,
     file: &Ensemble,
     files: &Files<F>,
-    holdings: impl Fn() -> Holdings,
+    local_data: impl Fn() -> LocalData,
 ) -> Result<(Identity, Option<FirstTree>), RunError> {
     let position = files.position()?;
-    if position.is_some() && holdings().source == Source::Backup {
+    if position.is_some() && local_data().source == Source::Backup {
         return Err(ImportError::NotEmpty.into());
     }
-    let (is_reading, mut tree) = (Cell::new(position.is_some()), None);
+
+    // The files are read during the wait. `reading` completes only if that fails, and is dropped
+    // if the wait ends first.
+    let is_reading = Cell::new(position.is_some());
+    let mut tree = None;
     let reading = async {
         if let Some(position) = position {
             let files = files.clone();
@@ -65,29 +70,36 @@ pub async fn arrive<F: FileSystem, S: Site, R: Runtime>(
         }
         pending().await
     };
-    let holdings = || match position {
+
+    // Visitors learn where the files end, and whether they are known to be readable.
+    let local_data = || match position {
         Some(Position { epoch, zxid }) => {
             let source = Source::Import { epoch, index: zxid };
-            Holdings { source, is_reading: is_reading.get(), ..holdings() }
+            LocalData { source, is_reading: is_reading.get(), ..local_data() }
         }
-        None => holdings(),
+        None => local_data(),
     };
     servers.declare(file);
     let arrival = tokio::select! {
         biased;
         error = reading => return Err(error.into()),
-        arrival = servers.joiner.wait(holdings) => arrival?,
+        arrival = servers.joiner.wait(local_data) => arrival?,
     };
     let admission = match arrival {
         Arrival::Admitted(admission) => admission,
-        Arrival::Founds(census) => found(servers, file, &census).await?,
+        Arrival::Bootstrap(census) => bootstrap(servers, file, &census).await?,
     };
+
+    // A server that comes late may have acknowledged writes that the cluster has begun without.
+    // It must not join, because clients would never see those again (invariant 2).
     let identity = Identity::new(admission, position)?;
     let origin = identity.terms.origin;
-    match position.filter(|own| origin.surplus_of(*own) == Surplus::Writes) {
-        Some(Position { zxid, .. }) => Err(ImportError::Newer { zxid, origin }.into()),
-        None => Ok((identity, tree)),
+    if let Some(own) = position
+        && origin.surplus_of(own) == Surplus::Writes
+    {
+        return Err(ImportError::Newer { zxid: own.zxid, origin }.into());
     }
+    Ok((identity, tree))
 }
 
 impl Identity {
@@ -97,11 +109,17 @@ impl Identity {
     /// # Errors
     /// The files are unreadable, or ZooKeeper has written to them without a hand-back.
     pub fn is_retired<F: FileSystem>(&self, files: &Files<F>) -> Result<bool, ImportError> {
-        let position = files.position()?;
-        match position.zip(self.closed_at) {
-            Some((position, zxid)) if position.zxid >= zxid => Ok(true),
-            _ if position > self.moved_from => Err(ImportError::Diverged),
-            _ => Ok(false),
+        let Some(position) = files.position()? else { return Ok(false) };
+
+        // The files reach the end of the closed tree, so the hand-back has written them.
+        if self.closed_at.is_some_and(|closed_at| position.zxid >= closed_at) {
+            return Ok(true);
+        }
+
+        // Otherwise only ZooKeeper can have created or extended them since the move.
+        match self.moved_from {
+            Some(moved_from) if position <= moved_from => Ok(false),
+            _ => Err(ImportError::Diverged),
         }
     }
 }
@@ -126,7 +144,7 @@ impl<F, S, R> std::fmt::Debug for Mover<'_, F, S, R> {
     }
 }
 
-impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
+impl<F: FileSystem, S: VisitTransport, R: Runtime> Mover<'_, F, S, R> {
     /// Returns once the member may serve: the cluster has its first tree, and ZooKeeper's folders
     /// are fenced. `tree` is from [`arrive`].
     ///
@@ -134,10 +152,13 @@ impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
     /// This server has to send the tree, and cannot read it or has no space for it.
     pub async fn move_in(&self, mut tree: Option<FirstTree>) -> Result<(), RunError> {
         let Identity { terms, moved_from, .. } = self.identity;
+        // Only a possible sender needs the tree that it has read.
         if !terms.senders.contains(&self.servers.own) {
             self.free(tree.take()).await;
         }
         self.await_first_tree(&mut tree).await?;
+
+        // Tell the operator if this server had something that the cluster has not begun with.
         let origin = self.with_state(State::origin);
         if self.restore.is_some() && origin != Origin::Backup {
             tracing::warn!(
@@ -145,20 +166,29 @@ impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
                  {origin}; if that is wrong, remove all folders jangada, and start this server first"
             );
         }
-        let surplus = moved_from.filter(|own| origin.surplus_of(*own) != Surplus::Nothing);
-        if let Some(Position { zxid, .. }) = surplus.filter(|_| !self.files.is_fenced()) {
+        // With the fence in place, an earlier start has said this already.
+        if let Some(own) = *moved_from
+            && origin.surplus_of(own) != Surplus::Nothing
+            && !self.files.is_fenced()
+        {
+            let zxid = own.zxid;
             tracing::warn!(
                 "the ensemble has begun with {origin}, and this server's files reach {zxid:#x}; no \
                  majority had logged the newer transactions, so ZooKeeper never acknowledged them"
             );
         }
-        // A server without files needs the fence too, or ZooKeeper would start empty there.
-        if (moved_from.is_some() || origin != Origin::Empty)
-            && let Err(error) = self.fence().await
-        {
-            let text = format!("ZooKeeper could still start here, with old data: {error}");
-            self.record(EventKind::Unfenced, text);
+
+        // The fence keeps ZooKeeper from starting here again. A server without files needs it too,
+        // or ZooKeeper would start empty there. A failure does not keep the member from serving.
+        let needs_fence = moved_from.is_some() || origin != Origin::Empty;
+        if needs_fence {
+            let fenced = self.fence().await;
+            if let Err(error) = fenced {
+                let text = format!("ZooKeeper could still start here, with old data: {error}");
+                self.record(EventKind::Unfenced, text);
+            }
         }
+
         self.free(tree).await;
         Ok(())
     }
@@ -188,7 +218,8 @@ impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
     /// [`Mover::close`] may be running.
     pub async fn hand_back(&self) {
         loop {
-            let (files, image) = (self.files.clone(), self.with_state(State::image));
+            let files = self.files.clone();
+            let image = self.with_state(State::image);
             let Err(error) = self.member.compute(move || files.hand_back(&image)).await else {
                 break;
             };
@@ -197,6 +228,8 @@ impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
         }
         let text = "handed the tree back; ZooKeeper can now take the place of this server";
         self.record(EventKind::HandBack, text.to_owned());
+
+        // A proposal may be lost, so it is repeated until the state shows it.
         let own = self.servers.own;
         while !self.with_state(|state| state.handed_back().contains(&own)) {
             self.propose(&Command::HandedBack(own)).await;
@@ -205,7 +238,7 @@ impl<F: FileSystem, S: Site, R: Runtime> Mover<'_, F, S, R> {
     }
 
     fn record(&self, event: EventKind, text: String) {
-        self.servers.joiner.reception().journal().record(event, text);
+        self.servers.joiner.visit_handler().journal().record(event, text);
     }
 
     async fn fence(&self) -> Result<(), RunError> {

@@ -25,11 +25,11 @@ use bytes::BytesMut;
 use jangada::NodeId;
 use jangada::net::ConfigurationTag;
 use jangada::raw::{CatchUp, Configuration, MemberChange, Status};
-use jangada_ops::joining::{Declared, Introduction, Occupant, Site};
+use jangada_ops::joining::{Declared, Occupant, VisitResponse, VisitTransport};
 use jangada_ops::membership::{Connection, Member};
 use jangada_ops::{Application, Cluster, LocalMember, Runtime};
 
-use super::founding::Terms;
+use super::bootstrap::Terms;
 use super::servers::{Servers, ensemble_of, id_of, resolve};
 use super::{Context, server_of};
 use crate::ensemble::{Ensemble, Server, ServerId};
@@ -74,7 +74,7 @@ pub struct Roster<'a, A: HasEnsemble, S, R> {
     pub file: &'a Ensemble,
 }
 
-impl<A: HasEnsemble, S: Site, R: Runtime> Roster<'_, A, S, R> {
+impl<A: HasEnsemble, S: VisitTransport, R: Runtime> Roster<'_, A, S, R> {
     /// Never returns. Do not call it before the member has passed its check at the start.
     pub async fn run(&self) {
         futures_util::future::join(self.lead(), self.declare()).await;
@@ -86,14 +86,17 @@ impl<A: HasEnsemble, S: Site, R: Runtime> Roster<'_, A, S, R> {
         let mut quiet_since = joiner.clock().now();
         loop {
             joiner.clock().pause(ROUND_INTERVAL).await;
-            let Some((ensemble, zxid)) =
-                self.leader_ensemble().filter(|(ensemble, _)| !ensemble.servers.is_empty())
-            else {
+            let Some((ensemble, zxid)) = self.leader_ensemble() else { continue };
+            // A standalone server has no members to change.
+            if ensemble.servers.is_empty() {
                 continue;
-            };
+            }
+
             let changed = self.change_roles(&ensemble).await;
             let mut problems = self.admit_newcomers(&ensemble, zxid).await;
-            problems.extend(changed.err().map(|error| error.to_string()));
+            if let Err(error) = changed {
+                problems.push(error.to_string());
+            }
             joiner.report_waits(&problems, &mut quiet_since);
         }
     }
@@ -109,37 +112,52 @@ impl<A: HasEnsemble, S: Site, R: Runtime> Roster<'_, A, S, R> {
         loop {
             servers.joiner.clock().pause(DECLARATION_INTERVAL).await;
             let Some((present, _)) = self.leader_ensemble() else { continue };
-            let differs = |(id, server): (&ServerId, &Server)| {
-                *id != own && present.servers[id].host != server.host
-            };
-            if servers.follows_reconfigs(file, &present)
-                || present.has_shape_of(file) && !file.servers.iter().any(differs)
-            {
+            if servers.follows_reconfigs(file, &present) || self.file_matches(&present) {
                 continue;
             }
+
+            // Ask for the other servers' files. They also tell this server's host, which its own
+            // file may give as `0.0.0.0`.
             let answers = servers.ask(file, |id| id != own).await;
-            let files = || answers.iter().map(|answer| ensemble_of(&answer.declaration));
-            let agrees = |id| {
-                let mut others = answers.iter().map(|answer| id_of(&answer.name)).zip(files());
-                id == own || others.any(|(of, other)| of == Some(id) && other.has_shape_of(file))
-            };
+            let files = answers.iter().map(|answer| ensemble_of(&answer.declaration));
             let declared =
-                Ensemble { version: present.version, ..resolve(file.clone(), own, files()) };
-            let membership = member.handle().membership();
-            if declared != *present
-                && membership.configuration().is_quorum(|voter| agrees(server_of(voter)))
-            {
-                tracing::info!(%declared, "a majority of the voters lists other servers than before");
-                let (command, version) = member.application().declare_command(&declared);
-                // If the proposal fails, the next round makes it again.
-                let _ = member.handle().propose_buffer(command, version).await;
+                Ensemble { version: present.version, ..resolve(file.clone(), own, files) };
+            if declared == *present {
+                continue;
             }
+
+            let agrees = |id: ServerId| {
+                let mut its_answers =
+                    answers.iter().filter(|answer| id_of(&answer.name) == Some(id));
+                id == own
+                    || its_answers.any(|answer| ensemble_of(&answer.declaration).has_shape_of(file))
+            };
+            let membership = member.handle().membership();
+            if !membership.configuration().is_quorum(|voter| agrees(server_of(voter))) {
+                continue;
+            }
+
+            tracing::info!(%declared, "a majority of the voters lists other servers than before");
+            let (command, version) = member.application().declare_command(&declared);
+            // If the proposal fails, the next round makes it again.
+            let _ = member.handle().propose_buffer(command, version).await;
         }
+    }
+
+    /// Whether this server's file says the same as the `present` ensemble. Its own host is not
+    /// compared, because its own line may only say where it listens.
+    fn file_matches(&self, present: &Ensemble) -> bool {
+        if !present.has_shape_of(self.file) {
+            return false;
+        }
+        let mut others = self.file.servers.iter().filter(|(id, _)| **id != self.servers.own);
+        others.all(|(id, server)| present.servers[id].host == server.host)
     }
 
     /// Returns the ensemble if this member leads a cluster that has its first tree.
     fn leader_ensemble(&self) -> Option<(Arc<Ensemble>, i64)> {
-        self.member.leads_in().and_then(|_| self.member.application().ensemble())
+        self.member.leads_in()?;
+        self.member.application().ensemble()
     }
 
     /// Promotes, demotes and removes members, and updates their addresses, as [`goal`] decides.
@@ -149,12 +167,16 @@ impl<A: HasEnsemble, S: Site, R: Runtime> Roster<'_, A, S, R> {
         let present = membership.configuration();
         let address = |server: &Server| self.servers.peer_url(server);
         let wanted = goal(ensemble, present, &self.member.handle().with_status(connected), address);
-        if present.outgoing.is_empty() && wanted != no_change(present) {
-            let tag = ConfigurationTag::of(present);
-            let next = self.member.handle().change_members_if_match(tag, wanted).await?;
-            for member in
-                present.addresses.keys().filter(|member| !next.addresses.contains_key(member))
-            {
+        let is_joint = !present.outgoing.is_empty();
+        if is_joint || wanted == no_change(present) {
+            return Ok(());
+        }
+
+        // The change fails if the configuration is no longer the one from which it was derived.
+        let tag = ConfigurationTag::of(present);
+        let next = self.member.handle().change_members_if_match(tag, wanted).await?;
+        for member in present.addresses.keys() {
+            if !next.addresses.contains_key(member) {
                 tracing::info!(server = server_of(*member), %member, "a server is no longer a member");
             }
         }
@@ -173,9 +195,10 @@ impl<A: HasEnsemble, S: Site, R: Runtime> Roster<'_, A, S, R> {
         };
         let missing: Vec<_> =
             self.servers.declaration(ensemble).0.into_iter().filter(is_missing).collect();
+
         let ensemble = ensemble.clone();
         let terms = Terms {
-            is_founder: false,
+            is_initial_member: false,
             origin: self.member.application().origin(),
             senders: Vec::new(),
             ensemble,
@@ -191,7 +214,7 @@ pub(crate) async fn running(context: &Context, ensemble: &Ensemble) -> BTreeSet<
     let mut running: BTreeSet<ServerId> =
         context.handle().with_status(connected).into_iter().map(server_of).collect();
     let answers = context.servers.ask(ensemble, |id| !running.contains(&id)).await;
-    let is_usable = |answer: &&Introduction| match &answer.occupant {
+    let is_usable = |answer: &&VisitResponse| match &answer.occupant {
         Occupant::Member(history) => history.cluster == context.member().status().cluster_id,
         Occupant::Newcomer(_) => true,
     };
@@ -255,20 +278,29 @@ fn goal(
 ) -> MemberChange {
     let members: BTreeSet<NodeId> =
         present.voters.iter().chain(&present.learners).copied().collect();
-    let may_shrink = ensemble
-        .is_quorum(|id| members.intersection(connected).any(|member| server_of(*member) == id));
+    let is_running = |id| members.intersection(connected).any(|member| server_of(*member) == id);
+    let has_new_majority = ensemble.is_quorum(is_running);
+
     let mut goal = MemberChange { addresses: present.addresses.clone(), ..MemberChange::default() };
     for member in members {
         let server = ensemble.servers.get(&server_of(member));
-        let votes = present.voters.contains(&member);
-        goal.addresses.extend(server.map(|server| (member, vec![address(server)])));
-        match server {
-            Some(Server { is_observer: false, .. }) if votes || connected.contains(&member) => {
-                goal.voters.push(member)
-            }
-            _ if votes && !may_shrink => goal.voters.push(member),
-            Some(_) => goal.learners.push(member),
-            None => goal.learners.extend(connected.get(&member)),
+        if let Some(server) = server {
+            goal.addresses.insert(member, vec![address(server)]);
+        }
+
+        let is_participant = server.is_some_and(|server| !server.is_observer);
+        let is_connected = connected.contains(&member);
+        let should_vote = if present.voters.contains(&member) {
+            is_participant || !has_new_majority
+        } else {
+            is_participant && is_connected
+        };
+
+        // A member that gets no role is removed.
+        if should_vote {
+            goal.voters.push(member);
+        } else if server.is_some() || is_connected {
+            goal.learners.push(member);
         }
     }
     goal

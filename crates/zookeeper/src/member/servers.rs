@@ -15,14 +15,14 @@ use jangada::net::visit::Credentials;
 use jangada::raw::InitialClusterState;
 use jangada_ops::audit::AuditLog;
 use jangada_ops::joining::{
-    ClientProbe, Declaration, Declared, Founders, Introduction, Joiner, Journal, Policy, Reception,
-    Site, Start, TcpSite,
+    BootstrapQuorum, ClientProbe, Declaration, Declared, Joiner, Journal, Policy, Start,
+    TcpVisitTransport, VisitHandler, VisitResponse, VisitTransport,
 };
 use jangada_ops::{Runtime, TokioRuntime};
 use jangada_tls::{Acceptor, Dialer, DialerSettings, Handshakes, PeerSecurity, Protocol, Trust};
 
 use super::RunError;
-use super::founding::Terms;
+use super::bootstrap::Terms;
 use crate::config::{Config, Tls};
 use crate::ensemble::{Ensemble, Server, ServerId};
 
@@ -32,10 +32,10 @@ const WORD_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most bytes of a word's answer that are read, in case another program has the port.
 const ANSWER_BYTES_MAX: u64 = 4096;
 
-/// A majority founds a cluster, as in ZooKeeper. A server's own line only says where it listens,
-/// and a reconfig must not wait for the members to be healthy for a while.
+/// A majority bootstraps a cluster, as in ZooKeeper. A server's own line only says where it
+/// listens, and a reconfig must not wait for the members to be healthy for a while.
 pub const POLICY: Policy = Policy {
-    founders: Founders::Majority,
+    bootstrap_quorum: BootstrapQuorum::Majority,
     knows_own_address: false,
     is_strict: false,
     member_id: |server, random| super::member_id(id_of(&server.name).unwrap_or(0), random),
@@ -45,7 +45,7 @@ pub const POLICY: Policy = Policy {
 
 /// One server's way to the other servers. It outlives the server's members.
 #[derive(Clone, Debug)]
-pub struct Servers<S = TcpSite, R = TokioRuntime> {
+pub struct Servers<S = TcpVisitTransport, R = TokioRuntime> {
     /// The mechanism, with the [`POLICY`].
     pub joiner: Joiner<S, R>,
     /// The number in this server's `myid`.
@@ -64,19 +64,21 @@ impl Servers {
     ) -> Servers {
         let credentials = Credentials::new(Some(security.clone()), &config.secret.0);
         let journal = Journal::new(audit_log);
-        let reception = Reception::new(name_of(config.id), POLICY, journal, TokioRuntime);
+        let handler = VisitHandler::new(name_of(config.id), POLICY, journal, TokioRuntime);
+
         let own_port = config.client_address.as_ref().map(|(_, port)| *port);
         let probe: ClientProbe = Arc::new(move |server| serves_clients(server, own_port));
         // Operators often give clients and servers certificates of one authority.
         let admits_only_servers = !config.secret.0.is_empty();
-        let site = TcpSite {
+        let transport = TcpVisitTransport {
             credentials,
             needs_tls: false,
             admits_only_servers,
             client_probe: Some(probe),
         };
+
         Servers {
-            joiner: Joiner::new(Arc::new(reception), site, TokioRuntime),
+            joiner: Joiner::new(Arc::new(handler), transport, TokioRuntime),
             own: config.id,
             has_tls: security.acceptor.is_some(),
             has_reconfig: config.service.rules.has_reconfig,
@@ -84,7 +86,7 @@ impl Servers {
     }
 }
 
-impl<S: Site, R: Runtime> Servers<S, R> {
+impl<S: VisitTransport, R: Runtime> Servers<S, R> {
     /// Whether only a reconfig changes the `present` ensemble, and the server's `file` then follows
     /// it. If not, the ensemble follows the files.
     pub fn follows_reconfigs(&self, file: &Ensemble, present: &Ensemble) -> bool {
@@ -94,8 +96,9 @@ impl<S: Site, R: Runtime> Servers<S, R> {
     /// Declares the servers of a member that starts with this `file`, and has `stored` an ensemble.
     /// A file that follows reconfigs is newer if only the data has returned from an older image.
     pub fn declare_at_start(&self, file: &Ensemble, stored: &Ensemble) {
-        let is_stored = self.follows_reconfigs(file, stored) && file.version <= stored.version;
-        self.declare(if is_stored { stored } else { file });
+        let stored_is_current =
+            self.follows_reconfigs(file, stored) && file.version <= stored.version;
+        self.declare(if stored_is_current { stored } else { file });
     }
 
     /// Returns what the member of an admission with these `members` and `terms` is started with, at
@@ -105,7 +108,7 @@ impl<S: Site, R: Runtime> Servers<S, R> {
     /// If `members` lacks the admitted member, which no accepted admission does.
     pub fn start(&self, file: &Ensemble, members: &MemberList, terms: &Terms) -> Start {
         let mut start = Start::admitted(members).expect("an admission names its member");
-        if terms.is_founder {
+        if terms.is_initial_member {
             start.initial_cluster_state = InitialClusterState::Bootstrap;
         }
 
@@ -143,7 +146,7 @@ impl<S: Site, R: Runtime> Servers<S, R> {
 
     /// Makes `ensemble` what this server declares.
     pub fn declare(&self, ensemble: &Ensemble) {
-        self.joiner.reception().declare(self.declaration(ensemble));
+        self.joiner.visit_handler().declare(self.declaration(ensemble));
     }
 
     /// Visits those servers of `ensemble` that `is_asked`, all at the same time. Returns the
@@ -152,11 +155,12 @@ impl<S: Site, R: Runtime> Servers<S, R> {
         &self,
         ensemble: &Ensemble,
         is_asked: impl Fn(ServerId) -> bool,
-    ) -> Vec<Introduction> {
+    ) -> Vec<VisitResponse> {
         let Declaration(servers) = self.declaration(ensemble);
         let asked = servers.iter().filter(|server| id_of(&server.name).is_some_and(&is_asked));
         let ask = async |server: &Declared| {
-            self.joiner.visit(server, None).await.ok().filter(|answer| answer.name == server.name)
+            let answer = self.joiner.visit(server, None).await.ok()?;
+            if answer.name == server.name { Some(answer) } else { None }
         };
         let visits: Vec<_> = asked.map(ask).collect();
         join_all(visits).await.into_iter().flatten().collect()
@@ -177,20 +181,30 @@ fn serves_clients(server: &Declared, own_port: Option<u16>) -> bool {
 /// Why it has none.
 pub fn mode_of(address: &str) -> Result<String, String> {
     let ask = || -> io::Result<String> {
-        let connect = |socket| TcpStream::connect_timeout(&socket, WORD_TIMEOUT);
-        let mut attempts = address.to_socket_addrs()?.map(connect);
-        let first = attempts.next().unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()));
-        let mut stream = first.or_else(|error| attempts.find_map(Result::ok).ok_or(error))?;
-
+        let mut stream = connect(address)?;
         let mut answer = String::new();
         stream.set_read_timeout(Some(WORD_TIMEOUT))?;
         stream.write_all(b"srvr")?;
-        stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer).map(|_| answer)
+        stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer)?;
+        Ok(answer)
     };
     let answer = ask().map_err(|error| format!("{address}: {error}"))?;
+
     let mode = answer.lines().find_map(|line| line.strip_prefix("Mode: "));
     mode.map(str::to_owned)
         .ok_or_else(|| format!("{address} serves no clients; it may lack a quorum"))
+}
+
+/// Connects to the first IP address of `address` that accepts. Otherwise returns the first error.
+fn connect(address: &str) -> io::Result<TcpStream> {
+    let mut first_error = None;
+    for socket in address.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&socket, WORD_TIMEOUT) {
+            Ok(stream) => return Ok(stream),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
 }
 
 /// Loads the key stores of `sslQuorum`, if there are any, for both ports for peers.
@@ -209,11 +223,14 @@ pub(crate) fn security(tls: Option<&Tls>) -> Result<PeerSecurity, RunError> {
         protocol: settings.map_or_else(Protocol::default, |settings| settings.protocol.clone()),
         alpn_protocols: Vec::new(),
     })?;
-    let acceptor = settings.cloned().map(Acceptor::open).transpose()?;
-    let acceptor = acceptor
-        .map(|acceptor| Handshakes::start(acceptor, PeerSecurity::HANDSHAKES_MAX))
-        .transpose()?;
-    let acceptor = acceptor.map(Arc::new);
+
+    let acceptor = match settings {
+        Some(settings) => {
+            let acceptor = Acceptor::open(settings.clone())?;
+            Some(Arc::new(Handshakes::start(acceptor, PeerSecurity::HANDSHAKES_MAX)?))
+        }
+        None => None,
+    };
     Ok(PeerSecurity { acceptor, dialer, source: None, has_one_certificate: true })
 }
 
@@ -240,7 +257,9 @@ pub(crate) fn resolve(
 ) -> Ensemble {
     let mut lines = others.filter_map(|mut other| other.servers.remove(&own));
     let known = lines.find(|server| !server.has_wildcard_host());
-    if let Some((server, known)) = ensemble.servers.get_mut(&own).zip(known) {
+    if let Some(known) = known
+        && let Some(server) = ensemble.servers.get_mut(&own)
+    {
         server.host = known.host;
     }
     ensemble

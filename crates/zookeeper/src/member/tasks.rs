@@ -193,7 +193,7 @@ pub(crate) async fn back_up(context: &Context, settings: BackupSettings, reposit
             tokio::time::sleep(TICK).await;
         }
     };
-    // An ensemble that was founded anew by mistake begins no timeline while it is empty.
+    // An ensemble that was bootstrapped anew by mistake begins no timeline while it is empty.
     until(|state| {
         let has_nodes = state.tree().totals().nodes > BUILT_IN.len() as u64;
         state.is_open() && (has_nodes || !state.lineage().is_empty())

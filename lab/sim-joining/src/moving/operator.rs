@@ -17,13 +17,13 @@ use crate::world::{File, Server, Volume, World};
 /// How long the operator waits while faults go on, and then without any.
 const PATIENCE: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(90));
 
-/// How often the operator looks at the servers. A founder begins to send within milliseconds.
+/// How often the operator looks at the servers. A sender begins to send within milliseconds.
 const POLL_US: (u64, u64) = (1_000, 40_000);
 
 /// The time between two starts: in a script, in a rolling update, and after an oversight.
 const PAUSES_US: [(u64, u64); 3] = [(0, 200_000), (0, 4_000_000), (4_000_000, 15_000_000)];
 
-/// Long enough for each fault to end, for a failed founding to be given up, and for each sender to
+/// Long enough for each fault to end, for a failed bootstrap to be given up, and for each sender to
 /// have its turn.
 const RECOVERY_TIME: Duration = Duration::from_secs(40);
 
@@ -135,7 +135,7 @@ impl Operator {
             Some(server.seat.identity.as_ref()?.terms.senders.clone())
         };
         let first = || self.world.each(|_, server| senders_of(server)?.first().copied()).pop();
-        let sender = Machine::from(self.wait("the servers found a cluster", first).await);
+        let sender = Machine::from(self.wait("the servers bootstrap a cluster", first).await);
         self.note("loses a sender", sender);
         self.stop(sender);
         self.world.set_calm(true);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes};
 use futures_util::future::{FutureExt, join};
 use jangada_listen::{Limiter, Limits};
-use jangada_ops::joining::{ExitCause, Holdings, IfRemoved};
+use jangada_ops::joining::{ExitCause, IfRemoved, LocalData};
 use jangada_ops::{Cluster, Runtime};
 use jangada_sim::runtime::SimClock;
 use jangada_sim::runtime::executor::{Spawner, first, random, sleep, sleep_between};
@@ -84,13 +84,13 @@ impl Server {
 
     async fn join(&self) -> Result<(Identity, Option<FirstTree>), RunError> {
         let process @ Process { world, machine, .. } = &self.base.process;
-        let holdings = || Holdings {
+        let local_data = || LocalData {
             has_old_data: world.at(*machine, |server| server.volume.has_former),
             never_starts_empty: self.files.is_fenced(),
-            ..Holdings::default()
+            ..LocalData::default()
         };
         let (identity, tree) =
-            arrive(&self.base.servers, &self.file, &self.files, holdings).await?;
+            arrive(&self.base.servers, &self.file, &self.files, local_data).await?;
         process.create(Data::new(identity.admission.members.clone(), Some(identity.terms.clone())));
         // Damaged files do not keep a server from joining a cluster that has its tree.
         self.seat(|seat| (seat.identity, seat.error) = (Some(identity.clone()), None));

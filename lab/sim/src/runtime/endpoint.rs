@@ -116,7 +116,7 @@ impl EndpointStart {
         EndpointStart { config, identity, listens_at, directory, metadata, record, keys }
     }
 
-    /// With the reception of a server that joins by itself, and the `keys` for its admissions.
+    /// With the visit handler of a server that joins by itself, and the `keys` for its admissions.
     #[must_use]
     pub fn with_visits(mut self, visits: Option<Visits>, keys: KnownKeys) -> EndpointStart {
         self.config.visits = visits;

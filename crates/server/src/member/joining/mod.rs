@@ -1,11 +1,11 @@
 //! The server's part in members that join by themselves: its files and its sockets.
 //! `jangada_ops::joining` makes the decisions.
 
-mod founding;
+mod bootstrap;
 mod vacate;
 mod waiting;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use jangada::net::visit::Credentials;
 use jangada_ops::TokioRuntime;
 use jangada_ops::audit::AuditLog;
 use jangada_ops::joining::{
-    Declaration, Declared, Joiner, Journal, Policy, Reception, SECRET_BYTES_MIN, TcpSite,
+    Declaration, Declared, Joiner, Journal, Policy, SECRET_BYTES_MIN, TcpVisitTransport,
+    VisitHandler,
 };
 
-pub(super) use founding::wait_until_shared;
+pub(super) use bootstrap::wait_until_shared;
 pub(super) use vacate::{discard, vacate};
 pub(super) use waiting::{Outcome, stand_by, wait};
 
@@ -32,53 +33,66 @@ pub(super) fn joiner(
     audit_log: Option<&AuditLog>,
 ) -> Result<Option<Joiner>, RunError> {
     let Some(settings) = &config.joining else { return Ok(None) };
-    let secret = settings.secret_file.as_ref().map(|path| {
-        let problem = match std::fs::read(path) {
-            Ok(secret) if secret.trim_ascii().len() >= SECRET_BYTES_MIN => return Ok(secret),
-            Ok(_) => format!("has fewer than {SECRET_BYTES_MIN} bytes"),
-            Err(error) => format!("cannot be read ({error})"),
-        };
-        let advice = "'openssl rand -hex 32' prints a secret";
-        let problem = format!("{} {problem}; {advice}", path.display());
-        Err(ConfigError::unusable("cluster-secret-file", &problem))
-    });
-    let secret = secret.transpose()?.unwrap_or_default();
+    let secret = match &settings.secret_file {
+        Some(path) => read_secret(path)?,
+        None => Vec::new(),
+    };
     let credentials = Credentials::new(Some(security::of_peers(config)?), secret.trim_ascii());
-    let site = TcpSite {
+    let transport = TcpVisitTransport {
         credentials,
         needs_tls: settings.secret_file.is_none(),
         // The configuration is refused otherwise.
         admits_only_servers: true,
         client_probe: None,
     };
+
     let journal = Journal::new(audit_log.cloned());
-    let reception = Reception::new(config.name.clone(), Policy::default(), journal, TokioRuntime);
-    reception.declare(declaration_of(&config.initial));
-    Ok(Some(Joiner::new(Arc::new(reception), site, TokioRuntime)))
+    let handler = VisitHandler::new(config.name.clone(), Policy::default(), journal, TokioRuntime);
+    handler.declare(declaration_of(&config.initial));
+    Ok(Some(Joiner::new(Arc::new(handler), transport, TokioRuntime)))
+}
+
+/// Reads `--cluster-secret-file`, and rejects a secret that is short enough to be guessed.
+fn read_secret(path: &Path) -> Result<Vec<u8>, ConfigError> {
+    let problem = match std::fs::read(path) {
+        Ok(secret) if secret.trim_ascii().len() >= SECRET_BYTES_MIN => return Ok(secret),
+        Ok(_) => format!("has fewer than {SECRET_BYTES_MIN} bytes"),
+        Err(error) => format!("cannot be read ({error})"),
+    };
+    let advice = "'openssl rand -hex 32' prints a secret";
+    let problem = format!("{} {problem}; {advice}", path.display());
+    Err(ConfigError::unusable("cluster-secret-file", &problem))
 }
 
 /// The task that follows the changes of `--initial-cluster-file`, if there is one. While the file
 /// is invalid, its last valid content counts.
 pub(super) fn follow_file(config: &Config, joiner: &Joiner) -> impl Future<Output = ()> + use<> {
     let path = config.joining.as_ref().and_then(|settings| settings.members_file.clone());
-    follow(path, Arc::clone(joiner.reception()))
+    follow(path, Arc::clone(joiner.visit_handler()))
 }
 
-async fn follow(path: Option<PathBuf>, reception: Arc<Reception>) {
+async fn follow(path: Option<PathBuf>, handler: Arc<VisitHandler>) {
     let Some(path) = path else { return };
-    let mut is_invalid = false;
+    let mut was_invalid = false;
     loop {
         let path = path.clone();
         let read = tokio::task::spawn_blocking(move || InitialCluster::read(&path, ""));
         let Ok(read) = read.await else { return };
-        match (std::mem::replace(&mut is_invalid, read.is_err()), read) {
-            (_, Ok(initial)) if reception.declare(declaration_of(&initial)) => {
-                let names: Vec<&str> = initial.members.iter().map(|member| &*member.name).collect();
-                tracing::info!(members = names.join(","), "the declared members have changed");
+
+        match &read {
+            Ok(initial) => {
+                let has_changed = handler.declare(declaration_of(initial));
+                if has_changed {
+                    let names: Vec<&str> =
+                        initial.members.iter().map(|member| &*member.name).collect();
+                    tracing::info!(members = names.join(","), "the declared members have changed");
+                }
             }
-            (false, Err(error)) => tracing::error!(%error, "keeping the declared members"),
-            (_, Ok(_)) | (true, Err(_)) => {}
+            // The error is logged once, and not at every reading.
+            Err(_) if was_invalid => {}
+            Err(error) => tracing::error!(%error, "keeping the declared members"),
         }
+        was_invalid = read.is_err();
         tokio::time::sleep(FILE_INTERVAL).await;
     }
 }

@@ -39,16 +39,20 @@ pub(in crate::member) fn vacate(config: &Config) -> Result<(), RunError> {
     if !config.member_dir().exists() && !config.wal_dir.exists() {
         return Ok(());
     }
+
     let directories = config.open_directories()?;
     config.check_restored()?;
-    let holds_data = match Wal::exists(&directories.log)? {
-        true => holds_data(&directories.log)?,
-        false => config.store_file().exists(),
+    let holds_data = if Wal::exists(&directories.log)? {
+        holds_data(&directories.log)?
+    } else {
+        config.store_file().exists()
     };
+
     // The log goes first. A store without it still counts as data at the next attempt.
     if config.wal_dir != default_wal_dir(&config.data_dir) {
         vacate_log(&config.wal_dir, holds_data)?;
     }
+
     if holds_data {
         let former = former_dir(config);
         remove_if_there(&former)?;
@@ -56,7 +60,7 @@ pub(in crate::member) fn vacate(config: &Config) -> Result<(), RunError> {
         tracing::warn!(
             directory = %former.display(),
             "set the files of a former member aside; delete them once this server votes again, \
-             unless a second cluster was sighted or forced, whose writes they may hold"
+             unless there was a split brain or a forced recovery, whose lost writes they may hold"
         );
     } else {
         fs::remove_dir_all(config.member_dir())?;
@@ -78,15 +82,20 @@ pub(in crate::member) fn discard(config: &Config) -> Result<(), RunError> {
 }
 
 /// Empties a log directory of its own, which may be a mount point and so cannot be renamed.
+/// If it `holds_data`, its files replace those in `member.former` inside it, and are not deleted.
 fn vacate_log(folder: &Path, holds_data: bool) -> io::Result<()> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
-        files.extend((path.is_file() && !path.ends_with("lock")).then_some(path));
+        if path.is_file() && !path.ends_with("lock") {
+            files.push(path);
+        }
     }
+
     if !holds_data {
         files.iter().try_for_each(fs::remove_file)?;
     } else if !files.is_empty() {
+        // Without files, `member.former` stays: an interrupted attempt may just have filled it.
         let former = folder.join(FORMER);
         remove_if_there(&former)?;
         fs::create_dir(&former)?;

@@ -1,7 +1,8 @@
 //! What servers tell each other in a visit, and what the visited one makes of it.
 //!
-//! Request and response are JSON (`docs/internals/wire-format.md`). Both have an [`Introduction`].
-//! The request may also carry an admission:
+//! Request and response are JSON (`docs/internals/wire-format.md`). In both, the sender
+//! describes itself with a [`VisitResponse`]. The request may also carry an admission, which makes
+//! a *newcomer*, a server without data, a member:
 //!
 //! ```text
 //! leader -> m3    member of cluster 9
@@ -36,13 +37,16 @@ const VISITORS_MAX: usize = 16;
 /// The longest name of a visitor: that of a host in DNS.
 const NAME_BYTES_MAX: usize = 253;
 
-/// The reason for a wait is logged at these intervals: at the first if it has changed, and
-/// otherwise at the second. At an ordinary start it changes several times in a second.
-const LOG_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// The least time before a new reason for a wait is logged. At an ordinary start, the reason
+/// changes several times in a second.
+const NEW_REASON_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What a server says about itself.
+/// The least time before the same reason is logged again.
+const SAME_REASON_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What a server says about itself when it is visited. A visitor sends its own in the request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Introduction {
+pub struct VisitResponse {
     /// Its name.
     pub name: String,
     /// The servers that it declares.
@@ -68,7 +72,8 @@ pub struct Newcomer {
     /// A random number above zero that names this wait. The server has had no log since it drew it.
     pub ticket: u64,
     /// What it has nevertheless.
-    pub holdings: Holdings,
+    #[serde(rename = "holdings")]
+    pub local_data: LocalData,
     /// The name of a member that has visited it a moment ago.
     pub visitor: Option<String>,
 }
@@ -76,7 +81,7 @@ pub struct Newcomer {
 /// What a server without a log has, and what its operator allows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Holdings {
+pub struct LocalData {
     /// What it could begin a cluster with.
     pub source: Source,
     /// Whether it still reads that source, which may turn out to be damaged.
@@ -87,7 +92,7 @@ pub struct Holdings {
     pub never_starts_empty: bool,
 }
 
-/// What a cluster may begin with. The server with the highest source founds it.
+/// What a cluster may begin with. The server with the highest source bootstraps it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Source {
@@ -114,7 +119,7 @@ impl Source {
     }
 }
 
-/// The identity that a leader or a founder gives to one newcomer.
+/// The identity that a leader or a bootstrapping server gives to one newcomer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Admission {
     /// The newcomer's [ticket](Newcomer::ticket).
@@ -131,19 +136,19 @@ pub struct Admission {
 struct Request {
     /// The server that the visitor has meant.
     to: Declared,
-    from: Option<Introduction>,
+    from: Option<VisitResponse>,
     admission: Option<Admission>,
 }
 
 /// The response has the reason if the visitor has reached another newcomer than it has meant.
-type Response = Result<Introduction, String>;
+type Response = Result<VisitResponse, String>;
 
 pub(super) fn decode_response(bytes: &[u8]) -> Response {
     serde_json::from_slice(bytes).unwrap_or_else(|_| Err("its answer is malformed".to_owned()))
 }
 
 /// What a server shows to its visitors, and what they have shown to it.
-pub struct Reception {
+pub struct VisitHandler {
     name: String,
     pub(super) policy: Policy,
     journal: Arc<Journal>,
@@ -167,6 +172,7 @@ struct State {
     vouched: BTreeMap<Declared, (Duration, u64)>,
     /// Why the server runs no member.
     reason: String,
+    /// When a reason was last logged, and which one. The text is empty if that was no warning yet.
     logged: Option<(Duration, String)>,
 }
 
@@ -175,20 +181,25 @@ enum Role {
     Busy,
     Newcomer {
         ticket: u64,
-        holdings: Holdings,
+        local_data: LocalData,
     },
     Member(Box<dyn Fn() -> History + Send>),
 }
 
-impl std::fmt::Debug for Reception {
+impl std::fmt::Debug for VisitHandler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Reception").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("VisitHandler").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-impl Reception {
-    /// The reception of the server `name`, which declares nothing yet and answers nobody.
-    pub fn new(name: String, policy: Policy, journal: Journal, clock: impl Runtime) -> Reception {
+impl VisitHandler {
+    /// The handler of the server `name`, which declares nothing yet and answers nobody.
+    pub fn new(
+        name: String,
+        policy: Policy,
+        journal: Journal,
+        clock: impl Runtime,
+    ) -> VisitHandler {
         let state = Mutex::new(State {
             declaration: Declaration::default(),
             role: Role::Busy,
@@ -199,8 +210,9 @@ impl Reception {
             reason: String::new(),
             logged: None,
         });
-        let (journal, now) = (Arc::new(journal), Box::new(move || clock.now()));
-        Reception { name, policy, journal, now, state, admitted: Notify::new() }
+        let journal = Arc::new(journal);
+        let now = Box::new(move || clock.now());
+        VisitHandler { name, policy, journal, now, state, admitted: Notify::new() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -227,8 +239,10 @@ impl Reception {
 
     /// Replaces the declaration. Returns whether it has changed.
     pub fn declare(&self, declaration: Declaration) -> bool {
-        let declared = &mut self.state().declaration;
-        std::mem::replace(declared, declaration) != *declared
+        let mut state = self.state();
+        let has_changed = state.declaration != declaration;
+        state.declaration = declaration;
+        has_changed
     }
 
     /// Answers for this member from now on, and with its last history once it has stopped.
@@ -247,20 +261,25 @@ impl Reception {
 
     /// Sets the reason for the wait, and logs it unless that was done a moment ago.
     pub fn set_reason(&self, reason: String) {
-        let (mut state, now) = (self.state(), (self.now)());
-        let is_due = state.logged.as_ref().is_none_or(|(at, logged)| {
-            now >= *at + if *logged == reason { LOG_INTERVAL.1 } else { LOG_INTERVAL.0 }
-        });
+        const NO_DATA: &str = "this server has no data, and waits";
+        let mut state = self.state();
+        let now = (self.now)();
+        let is_due = match &state.logged {
+            None => true,
+            Some((at, logged)) if *logged == reason => now >= *at + SAME_REASON_INTERVAL,
+            Some((at, _)) => now >= *at + NEW_REASON_INTERVAL,
+        };
+
         if is_due {
-            const NO_DATA: &str = "this server has no data, and waits";
             let mut warned_of = reason.clone();
             match state.role {
                 Role::Member(_) => tracing::error!(reason, "this server keeps its data, and waits"),
-                Role::Newcomer { holdings, .. } if holdings.source.has_history() => {
+                Role::Newcomer { local_data, .. } if local_data.source.has_history() => {
                     tracing::warn!(reason, "this server has data to move, and waits");
                 }
                 _ if state.logged.is_some() => tracing::warn!(reason, "{NO_DATA}"),
                 // Every first start waits for a moment, so the warning comes only if that lasts.
+                // Until then, the reason still counts as new.
                 _ => {
                     tracing::info!(reason, "{NO_DATA}");
                     warned_of.clear();
@@ -272,21 +291,21 @@ impl Reception {
     }
 
     /// Answers as the newcomer with this ticket from now on.
-    pub(super) fn await_admission(&self, ticket: u64, holdings: Holdings) {
+    pub(super) fn await_admission(&self, ticket: u64, local_data: LocalData) {
         let mut state = self.state();
-        state.role = Role::Newcomer { ticket, holdings };
+        state.role = Role::Newcomer { ticket, local_data };
         state.admission = None;
     }
 
-    /// Changes the holdings, if this server is still a newcomer.
-    pub(super) fn set_holdings(&self, new: Holdings) {
-        if let Role::Newcomer { holdings, .. } = &mut self.state().role {
-            *holdings = new;
+    /// Changes the local data, if this server is still a newcomer.
+    pub(super) fn set_local_data(&self, new: LocalData) {
+        if let Role::Newcomer { local_data, .. } = &mut self.state().role {
+            *local_data = new;
         }
     }
 
-    /// Ends the wait in order to found a cluster. Returns false if an admission has come first.
-    pub(super) fn begin_founding(&self) -> bool {
+    /// Ends the wait in order to bootstrap a cluster. Returns false if an admission has come first.
+    pub(super) fn begin_bootstrap(&self) -> bool {
         let role = &mut self.state().role;
         let is_waiting = matches!(role, Role::Newcomer { .. });
         if is_waiting {
@@ -312,74 +331,107 @@ impl Reception {
 
     /// The members that have visited a moment ago, with their names.
     pub(super) fn visitors(&self) -> Vec<(String, History)> {
-        let (state, now) = (self.state(), (self.now)());
+        let state = self.state();
+        let now = (self.now)();
         let recent = state.visitors.iter().filter(|(_, (at, _))| now < *at + CONTACT_LIFETIME);
         recent.map(|(name, (_, history))| (name.clone(), history.clone())).collect()
     }
 
     /// Lets the transport connect with the `member` that a visit has found on `server`.
     pub(super) fn vouch_for(&self, server: &Declared, member: u64) {
-        let (mut state, now) = (self.state(), (self.now)());
+        let mut state = self.state();
+        let now = (self.now)();
         state.vouched.retain(|_, (at, _)| now < *at + CONTACT_LIFETIME);
         state.vouched.insert(server.clone(), (now, member));
     }
 
     /// What this server says about itself; `None` while it is busy with its data.
     #[must_use]
-    pub fn introduction(&self) -> Option<Introduction> {
+    pub fn own_response(&self) -> Option<VisitResponse> {
         let visitor = self.visitors().pop().map(|(name, _)| name);
         let state = self.state();
         let occupant = match &state.role {
             Role::Busy => return None,
-            &Role::Newcomer { ticket, holdings } => {
-                Occupant::Newcomer(Newcomer { ticket, holdings, visitor })
+            &Role::Newcomer { ticket, local_data } => {
+                Occupant::Newcomer(Newcomer { ticket, local_data, visitor })
             }
             Role::Member(history) => Occupant::Member(history()),
         };
-        let (name, declaration) = (self.name.clone(), state.declaration.clone());
-        Some(Introduction { name, declaration, occupant })
+        Some(VisitResponse {
+            name: self.name.clone(),
+            declaration: state.declaration.clone(),
+            occupant,
+        })
     }
 
     pub(super) fn request(&self, to: &Declared, admission: Option<Admission>) -> Vec<u8> {
-        let request = Request { to: to.clone(), from: self.introduction(), admission };
+        let request = Request { to: to.clone(), from: self.own_response(), admission };
         serde_json::to_vec(&request).expect("a request has only text as keys")
     }
 
-    /// Notes the visitor, and accepts the admission if it is meant for this newcomer.
+    /// Notes the visitor, and accepts the admission if it is meant for this newcomer. Fails if this
+    /// server is a newcomer, but not the one that the visitor has meant.
     fn consider(&self, Request { to, from, admission }: Request) -> Result<(), String> {
-        let (mut state, now) = (self.state(), (self.now)());
-        state.visitors.retain(|_, (at, _)| now < *at + CONTACT_LIFETIME);
-        // A member without entries may be left over from a founding that has failed.
-        if let Some(Introduction { name, occupant: Occupant::Member(history), .. }) = from
-            && history.last > 0
-            && name.len() <= NAME_BYTES_MAX
-            && (state.visitors.len() < VISITORS_MAX || state.visitors.contains_key(&name))
-        {
-            state.visitors.insert(name, (now, history));
-        }
+        let mut state = self.state();
+        state.note_visitor(from, (self.now)());
+
         let Role::Newcomer { ticket, .. } = state.role else { return Ok(()) };
-        let own = state.declaration.named(&self.name);
+
+        // A leader that finds a newcomer removes the member of the server `to`. So a newcomer
+        // must not answer for another server, whose member may well have its data.
         if to.name != self.name {
             return Err(format!("the server without data at its address is {}", self.name));
         }
-        if self.policy.knows_own_address && !own.is_some_and(|own| own.has_one_of(&to.peer_urls)) {
+        let own = state.declaration.named(&self.name);
+        let is_declared_there = own.is_some_and(|own| own.has_one_of(&to.peer_urls));
+        if self.policy.knows_own_address && !is_declared_there {
             return Err("it has no data, but does not declare itself at this address".to_owned());
         }
-        if let Some(admission) = admission.filter(|admission| admission.ticket == ticket) {
-            let MemberList { cluster, member, .. } = admission.members;
-            let member = member.map_or(0, |member| member.0);
-            let history = History { cluster, member, ..History::default() };
-            state.role = Role::Member(Box::new(move || history.clone()));
-            let voters = admission.members.members.iter().filter(|member| member.is_voter);
-            state.admitting_voters = voters.map(|voter| voter.addresses.clone()).collect();
-            state.admission = Some(admission);
+
+        // An admission with another ticket was meant for an earlier wait (joining invariant 1).
+        if let Some(admission) = admission
+            && admission.ticket == ticket
+        {
+            state.accept(admission);
             self.admitted.notify_one();
         }
         Ok(())
     }
 }
 
-impl jangada::net::visit::Reception for Reception {
+impl State {
+    /// Forgets the visitors of long ago, and remembers this one if it is a member with entries.
+    fn note_visitor(&mut self, visitor: Option<VisitResponse>, now: Duration) {
+        self.visitors.retain(|_, (at, _)| now < *at + CONTACT_LIFETIME);
+
+        let Some(VisitResponse { name, occupant: Occupant::Member(history), .. }) = visitor else {
+            return;
+        };
+        // A member without entries may be left over from a bootstrap that has failed.
+        if history.last == 0 {
+            return;
+        }
+        let has_room = self.visitors.len() < VISITORS_MAX || self.visitors.contains_key(&name);
+        if has_room && name.len() <= NAME_BYTES_MAX {
+            self.visitors.insert(name, (now, history));
+        }
+    }
+
+    /// Ends the wait. The server answers as the admitted member at once, although that member has
+    /// not started yet, so that it accepts no second admission.
+    fn accept(&mut self, admission: Admission) {
+        let MemberList { cluster, member, .. } = admission.members;
+        let member = member.map_or(0, |member| member.0);
+        let history = History { cluster, member, ..History::default() };
+        self.role = Role::Member(Box::new(move || history.clone()));
+
+        let voters = admission.members.members.iter().filter(|member| member.is_voter);
+        self.admitting_voters = voters.map(|voter| voter.addresses.clone()).collect();
+        self.admission = Some(admission);
+    }
+}
+
+impl jangada::net::visit::Handler for VisitHandler {
     fn declares(&self, address: &str) -> bool {
         let state = self.state();
         let mut urls = state.declaration.0.iter().flat_map(|server| &server.peer_urls);
@@ -387,7 +439,8 @@ impl jangada::net::visit::Reception for Reception {
     }
 
     fn vouches_for(&self, member: NodeId, address: &str) -> bool {
-        let (state, now) = (self.state(), (self.now)());
+        let state = self.state();
+        let now = (self.now)();
         state.vouched.iter().any(|(server, (at, found))| {
             *found == member.0
                 && now < *at + CONTACT_LIFETIME
@@ -397,8 +450,11 @@ impl jangada::net::visit::Reception for Reception {
 
     fn receive(&self, request: &[u8]) -> Option<Vec<u8>> {
         let busy = || "it is busy with its data, as during a restore".to_owned();
-        let considered = self.consider(serde_json::from_slice(request).ok()?);
-        let response: Response = considered.and_then(|()| self.introduction().ok_or_else(busy));
+        let request = serde_json::from_slice(request).ok()?;
+        let response: Response = match self.consider(request) {
+            Ok(()) => self.own_response().ok_or_else(busy),
+            Err(problem) => Err(problem),
+        };
         serde_json::to_vec(&response).ok()
     }
 }
@@ -419,7 +475,7 @@ mod member_list {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<MemberList, D::Error> {
         let bytes = STANDARD.decode(String::deserialize(input)?).map_err(D::Error::custom)?;
         let lists_own =
-            |list: &MemberList| list.members.iter().any(|at| Some(at.id) == list.member);
+            |list: &MemberList| list.members.iter().any(|member| Some(member.id) == list.member);
         let list = MemberList::decode(&bytes).filter(lists_own);
         list.ok_or_else(|| D::Error::custom("the member list is damaged"))
     }

@@ -1,4 +1,4 @@
-//! Founds a cluster of one, empty or from a backup, and holds clients back until it has grown.
+//! Bootstraps a cluster of one, empty or from a backup, and holds clients back until it has grown.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -24,9 +24,13 @@ const PROGRESS_INTERVAL: usize = 100;
 
 /// The configuration of a cluster that has only this server, and IDs that none had before.
 pub(super) fn alone(config: &Config, declaration: &Declaration) -> Result<Config, RunError> {
-    let (mut alone, mut random) = (config.clone(), [0; 16]);
+    let mut alone = config.clone();
+
+    // The IDs of the cluster and the member follow from the token.
+    let mut random = [0; 16];
     TokioRuntime.draw_secret(&mut random)?;
     alone.cluster_token = format!("{:x}", u128::from_le_bytes(random));
+
     let urls = declaration.named(&config.name).into_iter().flat_map(|own| &own.peer_urls);
     let own: Vec<String> = urls.map(|url| format!("{}={url}", config.name)).collect();
     alone.set_initial_members(&own.join(","))?;
@@ -46,17 +50,11 @@ pub(super) fn restore(
     let Some(location) = &settings.restore_from else { return Ok(None) };
     let repository = backups::open(config, "restore-from", location)?;
     let repository = repository.allow_unauthenticated(settings.allows_unauthenticated_backup);
+
     let staging = staging_dir(config);
     let attempt = |plan: &RestorePlan| download(&repository, plan, &staging);
     let Some((plan, snapshot)) = backup::restore(&repository, settings.restore_to, attempt)? else {
-        if settings.never_starts_empty {
-            let advice = "correct it; --never-start-empty rules out an empty cluster";
-            return Err(format!("{location} has no backup; {advice}").into());
-        }
-        if settings.is_standby
-            || config.backup.as_ref().is_none_or(|backup| backup.location != *location)
-        {
-            let advice = "correct it, or remove the flag to start an empty cluster";
+        if let Some(advice) = why_backup_is_required(config, settings) {
             return Err(format!("{location} has no backup; {advice}").into());
         }
         tracing::warn!(%location, "there is no backup to start from");
@@ -64,6 +62,7 @@ pub(super) fn restore(
     };
     let location = location.with_object(&plan.to_string());
 
+    // Build the member's files in the staging directory.
     let mut staged = Config { data_dir: staging.join("data"), ..config.clone() };
     if config.wal_dir == default_wal_dir(&config.data_dir) {
         staged.wal_dir = default_wal_dir(&staged.data_dir);
@@ -75,10 +74,14 @@ pub(super) fn restore(
     let what =
         Restoration { snapshot, skip_hash_check: false, bump_revision, revision_min, standby };
     let restored = restore_file(&staged, &what)?;
+
+    // From the rename on, this server has data.
     fs::rename(staged.member_dir(), config.member_dir())?;
     File::open(&config.data_dir)?.sync_all()?;
     remove_if_there(&staging)?;
-    let (revision, cluster) = (restored.revision, restored.cluster_id);
+
+    let revision = restored.revision;
+    let cluster = restored.cluster_id;
     if !standby && revision.unsigned_abs() > backup::revision_limit(unix_ms()) {
         tracing::warn!(
             "the backup's revision is ahead of this machine's clock; if it was restored before, \
@@ -90,6 +93,22 @@ pub(super) fn restore(
         "restored a backup as a new cluster: {location} is the {kind}cluster {cluster:x}, at \
          revision {revision}"
     )))
+}
+
+/// Returns advice for the operator, unless an empty cluster may begin while `--restore-from` has no
+/// backup.
+fn why_backup_is_required(config: &Config, settings: &Joining) -> Option<&'static str> {
+    if settings.never_starts_empty {
+        return Some("correct it; --never-start-empty rules out an empty cluster");
+    }
+
+    // At its first start, a cluster has not written to the location of its own backups yet.
+    let own_location = config.backup.as_ref().map(|backup| &backup.location);
+    let restores_own_backups = own_location == settings.restore_from.as_ref();
+    if restores_own_backups && !settings.is_standby {
+        return None;
+    }
+    Some("correct it, or remove the flag to start an empty cluster")
 }
 
 /// A revision above those of the folder, and of a `snapshot` file whose name does not tell its own.
@@ -120,7 +139,8 @@ fn download(
 
     remove_if_there(staging)?;
     fs::DirBuilder::new().mode(0o700).recursive(true).create(staging)?;
-    let (scratch, snapshot) = (staging.join("chain"), staging.join("backup.db"));
+    let scratch = staging.join("chain");
+    let snapshot = staging.join("backup.db");
     let create =
         |path| File::options().read(true).write(true).create_new(true).mode(0o600).open(path);
     let progress = |done: usize| {
@@ -136,7 +156,8 @@ fn download(
 /// Returns once clients may be served: see [`Joiner::wait_until_shared`].
 pub(in crate::member) async fn wait_until_shared(api: &KvMember, joiner: &Joiner) {
     let publish_name = async || {
-        let (id, name) = (api.status().member_id, joiner.reception().name().to_owned());
+        let id = api.status().member_id;
+        let name = joiner.visit_handler().name().to_owned();
         let own = MemberAttributes { id, name, client_urls: Vec::new() };
         let _ = api.propose(Command::Member(own)).await;
     };

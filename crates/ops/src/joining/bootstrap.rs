@@ -1,0 +1,549 @@
+//! The wait of a *newcomer*, a server without data, until it is admitted or bootstraps a cluster.
+//!
+//! The newcomer visits all declared servers again and again, and each round is a *census*. The
+//! servers answer at different times, and data could move from one that has yet to answer to one
+//! that has. So a cluster is bootstrapped only after two censuses. Each newcomer shows a random
+//! *ticket*, which it draws anew for each wait. One that shows the same ticket both times was empty
+//! in between, and so all were at one moment (joining invariant 2).
+//!
+//! A living cluster need not be among the servers that the newcomers declare: they may be about to
+//! take its place. But it declares them, so its members visit them several times a second. A
+//! newcomer leaves time for that between its two censuses.
+//!
+//! A move from another system must find every write that a majority of its servers had. A server
+//! without files cannot tell what it had, so the move waits until a majority of the voters have
+//! files and have read them to the end. With fewer, it waits for all voters.
+
+use std::cmp::Reverse;
+use std::io;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::{Either, join_all, select};
+
+use super::{
+    Admission, BootstrapQuorum, Declaration, Declared, History, Joiner, LocalData, Newcomer,
+    Occupant, Policy, Source, VisitResponse, VisitTransport,
+};
+use crate::application::Application;
+use crate::cluster::Cluster;
+use crate::member::LocalMember;
+use crate::runtime::Runtime;
+
+/// The pause between two censuses while a bootstrap may be near. Clients are waiting then.
+const CENSUS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The pause between two censuses while a cluster exists, or an operator has to act.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long the newcomers must go without a member's visit: several of its intervals.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+
+/// How long a majority waits for the other voters, which may have data. Servers that are started
+/// together come up within this time.
+const GRACE: Duration = Duration::from_secs(2);
+
+/// How often an initial member checks whether it has a second voter.
+const SHARED_POLL: Duration = Duration::from_millis(20);
+
+/// How the wait of a newcomer ends.
+#[derive(Clone, Debug)]
+pub enum Arrival {
+    /// Another server has made it a member.
+    Admitted(Admission),
+    /// It is to bootstrap a cluster. It accepts no admission any more.
+    Bootstrap(Census),
+}
+
+/// The answers of the declared servers to one round of visits.
+#[derive(Clone, Debug)]
+pub struct Census {
+    /// What the server that has asked says about itself.
+    pub own: VisitResponse,
+    /// Each declared server with its answer, or why there is none. This includes the own one.
+    pub answers: Vec<(Declared, Result<VisitResponse, String>)>,
+}
+
+/// Why a newcomer does not bootstrap a cluster. The texts are for the log, and say what to do.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Obstacle {
+    /// This server is not declared.
+    #[error("this server is not among the declared members; add it to them, or stop it")]
+    Undeclared,
+    /// There is a cluster.
+    #[error(
+        "the cluster {0:x} exists, and its leader has not admitted this server yet; if this lasts, \
+         check that a majority of its members runs and declares this server, and read the leader's \
+         log"
+    )]
+    NotAdmitted(u64),
+    /// There is a cluster that can never have a leader again.
+    #[error(
+        "the cluster {cluster:x} has lost its majority: {} of its {voters} voters have no data \
+         ({}); nothing is replaced, because acknowledged writes may be lost; bring their data \
+         back, or start the member with the newest log once with --force-new-cluster, and the \
+         others will join it (see {guide})",
+        .lost.len(), .lost.join(", ")
+    )]
+    MajorityLost {
+        /// Its ID.
+        cluster: u64,
+        /// The number of its voters.
+        voters: usize,
+        /// The names of those whose servers are newcomers.
+        lost: Vec<String>,
+        /// [`Policy::guide`].
+        guide: &'static str,
+    },
+    /// A member of a cluster is in contact with a newcomer.
+    #[error(
+        "{member} is a member of a cluster that declares {visited}, so no other is bootstrapped; \
+         its leader admits servers while a majority of its members runs and declares them"
+    )]
+    Visited {
+        /// The member's name.
+        member: String,
+        /// The newcomer's name.
+        visited: String,
+    },
+    /// A server gives no answer that counts, and all must.
+    #[error(
+        "{name} may hold data, and has not said otherwise ({problem}); a cluster is bootstrapped \
+         only when every declared member answers that it is empty, so start it, or check its flags"
+    )]
+    Silent {
+        /// Its name.
+        name: String,
+        /// What has happened instead.
+        problem: String,
+    },
+    /// Too many servers give no answer that counts.
+    #[error(
+        "no majority of the declared servers answers ({problem}); start them with Jangada, and \
+         with the same settings for TLS"
+    )]
+    NoMajority {
+        /// What has happened instead at one of them.
+        problem: String,
+    },
+    /// Too few of the servers that answer have files to move.
+    #[error(
+        "fewer than a majority of the servers have files to move, so {name} may have writes that \
+         they lack ({problem}); start it with Jangada, with an empty directory if its data is \
+         lost"
+    )]
+    TooFewWithFiles {
+        /// A server that gives no answer.
+        name: String,
+        /// What has happened instead.
+        problem: String,
+    },
+    /// A server that gives no answer has clients, and so has data.
+    #[error(
+        "{0} serves clients but answers no visit, so no empty cluster is bootstrapped beside it; \
+         restart it with Jangada, and with the same list of servers"
+    )]
+    Serving(String),
+    /// Two newcomers declare different members.
+    #[error("{0} declares other members than this server; give all the same list")]
+    Disagreement(String),
+    /// A newcomer has set an earlier member's files aside.
+    #[error(
+        "no declared server is a member, but {0} keeps the files of an earlier member in \
+         'member.former'; they may be the last copy of the data, so move them elsewhere if a new \
+         cluster is to be bootstrapped"
+    )]
+    OldData(String),
+    /// The cluster would be empty, which its operator has ruled out.
+    #[error(
+        "too few of the servers that answer have data, and {name} must never begin an empty \
+         cluster; bring the data back, or restore a backup with --restore-from; for a first start, \
+         {first_start}"
+    )]
+    NeverEmpty {
+        /// A server that has that setting.
+        name: String,
+        /// [`Policy::first_start`].
+        first_start: &'static str,
+    },
+    /// Nothing is wrong: the named server has better data, or as good data and an earlier name.
+    #[error("no declared server is a member, and {0} is about to bootstrap the cluster")]
+    OtherServerBootstraps(String),
+}
+
+impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
+    /// Waits as a newcomer. The caller must answer visits meanwhile. `local_data` is asked
+    /// repeatedly, because an operator may move files.
+    ///
+    /// Each call draws a ticket of its own, so that a late admission for an earlier wait is void.
+    ///
+    /// # Errors
+    /// The system has no random numbers.
+    pub async fn wait(&self, local_data: impl Fn() -> LocalData) -> io::Result<Arrival> {
+        self.handler.await_admission(self.random()?, local_data());
+
+        let admission = pin!(self.handler.admission());
+        let bootstrap = pin!(self.wait_to_bootstrap(local_data));
+        Ok(match select(admission, bootstrap).await {
+            Either::Left((admission, _)) => Arrival::Admitted(admission),
+            Either::Right((Some(census), _)) => Arrival::Bootstrap(census),
+            Either::Right((None, admission)) => Arrival::Admitted(admission.await),
+        })
+    }
+
+    /// Returns once clients may be served. An initial member may be the only voter at first, and
+    /// would acknowledge writes that one disk holds, although several servers are declared. So it
+    /// waits for a second voter. `publish_name` publishes the member's name without client URLs.
+    ///
+    /// A member that has served before, such as one that grows from a single member or was forced,
+    /// does not wait. It has published its client URLs.
+    pub async fn wait_until_shared<A: Application, M: Runtime>(
+        &self,
+        member: &LocalMember<A, M>,
+        publish_name: impl AsyncFn(),
+    ) {
+        let id = member.status().member_id;
+        let published = || member.application().published().into_iter().find(|own| own.id == id);
+        let must_wait = || {
+            let is_alone = member.handle().with_status(|status| {
+                let applied = status.applied_state.membership.configuration();
+                status.configuration.voters == [status.id] || applied.voters == [status.id]
+            });
+            let has_served = || published().is_some_and(|own| !own.client_urls.is_empty());
+            is_alone && self.handler.declaration().0.len() > 1 && !has_served()
+        };
+
+        if must_wait() {
+            tracing::info!("clients wait until the new cluster has a second voter");
+        }
+        while must_wait() {
+            // No learner is promoted before the voters count as started.
+            if member.read_barrier().await.is_ok() && published().is_none() {
+                publish_name().await;
+            }
+            self.clock.pause(SHARED_POLL).await;
+        }
+    }
+
+    /// Takes censuses until two of them show that this server may bootstrap a cluster, and returns
+    /// the second. `None` if the server was admitted meanwhile.
+    async fn wait_to_bootstrap(&self, local_data: impl Fn() -> LocalData) -> Option<Census> {
+        // The census that a later one must confirm, with the time at which it ended.
+        let mut first: Option<(Duration, Census)> = None;
+        loop {
+            self.handler.set_local_data(local_data());
+            let began = self.clock.now();
+            let census = self.census().await?;
+
+            if let Err(obstacle) = self.check_census(&census).await {
+                first = None;
+                self.handler.set_reason(obstacle.to_string());
+                let is_near = matches!(obstacle, Obstacle::NoMajority { .. });
+                self.clock.pause(if is_near { CENSUS_INTERVAL } else { IDLE_INTERVAL }).await;
+                continue;
+            }
+
+            let patience = census.patience();
+            // Files that are still being read may turn out to be damaged.
+            let is_reading =
+                census.voting_newcomers().any(|(_, newcomer)| newcomer.local_data.is_reading);
+            match &first {
+                Some((ended, earlier)) if earlier.still_holds_in(&census) => {
+                    if began >= *ended + patience && !is_reading {
+                        // An admission may still have come first.
+                        let has_begun = self.handler.begin_bootstrap();
+                        return has_begun.then_some(census);
+                    }
+                }
+                // There is nothing to confirm, or a server may have had data in between.
+                _ => first = Some((self.clock.now(), census)),
+            }
+
+            let pause = if is_reading { CENSUS_INTERVAL } else { patience.min(CENSUS_INTERVAL) };
+            self.clock.pause(pause).await;
+        }
+    }
+
+    /// Succeeds if nothing in this one census keeps this server from bootstrapping a cluster.
+    async fn check_census(&self, census: &Census) -> Result<(), Obstacle> {
+        census.check(&self.handler.policy)?;
+        self.check_silent_voters(census).await
+    }
+
+    /// Visits all declared servers. `None` if this one is no longer a newcomer.
+    async fn census(&self) -> Option<Census> {
+        let census = self.visit_all().await?;
+        match census.own.occupant {
+            Occupant::Newcomer(_) => Some(census.without_needless_readers()),
+            Occupant::Member(_) => None,
+        }
+    }
+
+    /// Fails if an empty cluster would begin beside a server that still serves its clients. A
+    /// standalone ZooKeeper that is being scaled out has no port for visits yet, so the two new
+    /// servers would be a majority without its data.
+    async fn check_silent_voters(&self, census: &Census) -> Result<(), Obstacle> {
+        if census.source() != Source::Empty {
+            return Ok(());
+        }
+        for (server, answer) in &census.answers {
+            if answer.is_err() && !server.is_observer && self.transport.serves_clients(server).await
+            {
+                return Err(Obstacle::Serving(server.name.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Visits all declared servers. `None` while this one is busy with its data.
+    pub(super) async fn visit_all(&self) -> Option<Census> {
+        let declaration = self.handler.declaration();
+        let is_other = |server: &&Declared| server.name != self.handler.name();
+        let visits = declaration.0.iter().filter(is_other);
+        let visits = visits.map(async |server| (server.clone(), self.visit(server, None).await));
+        let mut answers = join_all(visits).await;
+
+        // The own answer comes last, so that it names a member that has visited meanwhile. It has
+        // an entry even if this server is not declared.
+        let own = VisitResponse { declaration, ..self.handler.own_response()? };
+        let declared = match own.declaration.named(&own.name) {
+            Some(declared) => declared.clone(),
+            None => Declared { name: own.name.clone(), ..Declared::default() },
+        };
+        answers.push((declared, Ok(own.clone())));
+        Some(Census { own, answers })
+    }
+}
+
+impl Census {
+    /// The servers that have answered as newcomers.
+    pub fn newcomers(&self) -> impl Iterator<Item = (&Declared, &Newcomer)> + Clone {
+        self.answers.iter().filter_map(|(server, answer)| match &answer.as_ref().ok()?.occupant {
+            Occupant::Newcomer(newcomer) => Some((server, newcomer)),
+            Occupant::Member(_) => None,
+        })
+    }
+
+    /// The newcomers that are meant to vote.
+    pub fn voting_newcomers(&self) -> impl Iterator<Item = (&Declared, &Newcomer)> + Clone {
+        self.newcomers().filter(|(server, _)| !server.is_observer)
+    }
+
+    /// What a cluster that is bootstrapped now begins with.
+    #[must_use]
+    pub fn source(&self) -> Source {
+        self.voting_newcomers()
+            .map(|(_, newcomer)| newcomer.local_data.source)
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// The oldest files among the voting newcomers that are sure to hold every acknowledged write,
+    /// because a majority of the voters has no newer ones. `None` until a majority of the voters
+    /// have files and have read them to the end.
+    ///
+    /// For example, if the files of three voters end at 5, 7 and 9, those at 7 suffice: 8 and 9 are
+    /// on one server only, and so were never acknowledged.
+    #[must_use]
+    pub fn oldest_complete_source(&self) -> Option<Source> {
+        let local_data = self.voting_newcomers().map(|(_, newcomer)| newcomer.local_data);
+        let fully_read = local_data.filter(|data| data.source.has_history() && !data.is_reading);
+        let mut sources: Vec<_> = fully_read.map(|data| data.source).collect();
+        sources.sort_unstable();
+
+        let majority = self.voter_count() / 2 + 1;
+        sources.get(majority - 1).copied()
+    }
+
+    /// How many servers are meant to vote, whether they have answered or not.
+    fn voter_count(&self) -> usize {
+        self.answers.iter().filter(|(server, _)| !server.is_observer).count()
+    }
+
+    /// The servers that have answered, with their responses.
+    fn responses(&self) -> impl Iterator<Item = (&Declared, &VisitResponse)> {
+        self.answers.iter().filter_map(|(server, answer)| Some((server, answer.as_ref().ok()?)))
+    }
+
+    /// The first voter that has not answered, with what has happened instead.
+    fn first_silent_voter(&self) -> Option<(&Declared, &String)> {
+        let mut voters = self.answers.iter().filter(|(server, _)| !server.is_observer);
+        voters.find_map(|(server, answer)| Some((server, answer.as_ref().err()?)))
+    }
+
+    /// Counts the servers that still read their files as silent, once a majority has read theirs.
+    /// One whose files are damaged may be restarted for ever, and must not hold up the others.
+    fn without_needless_readers(mut self) -> Census {
+        if self.oldest_complete_source().is_some() {
+            for (_, answer) in &mut self.answers {
+                if let Ok(VisitResponse { occupant: Occupant::Newcomer(newcomer), .. }) = answer
+                    && newcomer.local_data.is_reading
+                {
+                    *answer = Err("it still reads its files".to_owned());
+                }
+            }
+        }
+        self
+    }
+
+    /// Succeeds if the server that has asked is the one to bootstrap a cluster.
+    pub(super) fn check(&self, policy: &Policy) -> Result<(), Obstacle> {
+        let VisitResponse { name, declaration, .. } = &self.own;
+        // A standalone server declares nobody, not even itself.
+        if !declaration.0.is_empty() && declaration.named(name).is_none() {
+            return Err(Obstacle::Undeclared);
+        }
+
+        // Any sign of an existing cluster rules a new one out: a member, a member's visit, or the
+        // files of a former member.
+        for (_, response) in self.responses() {
+            if let Occupant::Member(history) = &response.occupant {
+                return Err(self.obstacle_of(history, policy));
+            }
+        }
+        for (server, Newcomer { visitor, local_data, .. }) in self.newcomers() {
+            if let Some(member) = visitor.clone() {
+                return Err(Obstacle::Visited { member, visited: server.name.clone() });
+            }
+            if local_data.has_old_data {
+                return Err(Obstacle::OldData(server.name.clone()));
+            }
+        }
+
+        // Voters with different declarations could each choose another server below.
+        for (server, response) in self.responses() {
+            if !server.is_observer && !agree(declaration, &response.declaration, policy) {
+                return Err(Obstacle::Disagreement(server.name.clone()));
+            }
+        }
+
+        let needed = match policy.bootstrap_quorum {
+            BootstrapQuorum::All => self.voter_count(),
+            BootstrapQuorum::Majority => self.voter_count() / 2 + 1,
+        };
+        self.check_enough_answers(needed, policy)?;
+        self.check_enough_are_willing(needed, policy)?;
+
+        // The server with the best data bootstraps. Among equals, the first name wins.
+        let chosen = self
+            .voting_newcomers()
+            .max_by_key(|(server, newcomer)| (newcomer.local_data.source, Reverse(&server.name)));
+        match chosen {
+            Some((server, _)) if server.name != *name => {
+                Err(Obstacle::OtherServerBootstraps(server.name.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that all voters have answered, or else that `needed` of them have.
+    fn check_enough_answers(&self, needed: usize, policy: &Policy) -> Result<(), Obstacle> {
+        let Some((silent, problem)) = self.first_silent_voter() else { return Ok(()) };
+        let name = silent.name.clone();
+        let problem = problem.clone();
+
+        if self.voting_newcomers().count() < needed {
+            return Err(match policy.bootstrap_quorum {
+                BootstrapQuorum::All => Obstacle::Silent { name, problem },
+                BootstrapQuorum::Majority => Obstacle::NoMajority { problem },
+            });
+        }
+
+        // In a move, a server without files does not count. It may have lost a write whose only
+        // other copy is on the silent server.
+        let is_move = matches!(self.source(), Source::Import { .. });
+        let with_files = self
+            .voting_newcomers()
+            .filter(|(_, newcomer)| newcomer.local_data.source.has_history());
+        if is_move && with_files.count() < needed {
+            return Err(Obstacle::TooFewWithFiles { name, problem });
+        }
+        Ok(())
+    }
+
+    /// Checks that `needed` voters remain without those that must never start empty, and would.
+    fn check_enough_are_willing(&self, needed: usize, policy: &Policy) -> Result<(), Obstacle> {
+        // A backup on any server satisfies all. Another server's files of the replaced system do
+        // not, because they may be left over from a move long ago.
+        if self.source() == Source::Backup {
+            return Ok(());
+        }
+
+        let is_unwilling =
+            |data: LocalData| data.never_starts_empty && data.source == Source::Empty;
+        let (unwilling, willing): (Vec<_>, Vec<_>) =
+            self.voting_newcomers().partition(|(_, newcomer)| is_unwilling(newcomer.local_data));
+        match unwilling.first() {
+            Some((server, _)) if willing.len() < needed => Err(Obstacle::NeverEmpty {
+                name: server.name.clone(),
+                first_start: policy.first_start,
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Tells a cluster that will admit newcomers from one that has too few voters with data.
+    /// `history` is that of one of its members.
+    pub(super) fn obstacle_of(&self, history: &History, policy: &Policy) -> Obstacle {
+        let mut lost = Vec::new();
+        for (server, _) in self.newcomers() {
+            if self.was_voter(server, history) {
+                lost.push(server.name.clone());
+            }
+        }
+        lost.sort_unstable();
+
+        let cluster = history.cluster;
+        let voters = history.voters.len();
+        let has_majority_left = 2 * lost.len() < voters;
+        if lost.is_empty() || has_majority_left {
+            return Obstacle::NotAdmitted(cluster);
+        }
+        Obstacle::MajorityLost { cluster, voters, lost, guide: policy.guide }
+    }
+
+    /// Whether `history` has a voter at the address of `server`. A server's own declaration may
+    /// only say where it listens, so what the other servers declare under its name counts too.
+    fn was_voter(&self, server: &Declared, history: &History) -> bool {
+        let has_voter =
+            |declared: &Declared| history.voters.iter().any(|urls| declared.has_one_of(urls));
+        let mut as_others_declare_it =
+            self.responses().filter_map(|(_, response)| response.declaration.named(&server.name));
+        has_voter(server) || as_others_declare_it.any(has_voter)
+    }
+
+    /// Whether a `later` census has the same declaration, and each newcomer of this census still
+    /// shows the same ticket in it.
+    fn still_holds_in(&self, later: &Census) -> bool {
+        let is_still_there = |(server, newcomer): (&Declared, &Newcomer)| {
+            later.newcomers().any(|(same, later)| same == server && later.ticket == newcomer.ticket)
+        };
+        self.own.declaration == later.own.declaration && self.newcomers().all(is_still_there)
+    }
+
+    /// The least time between the first census and this one.
+    fn patience(&self) -> Duration {
+        if self.first_silent_voter().is_some() {
+            return GRACE;
+        }
+        // No member can visit a server that has no address.
+        if self.own.declaration.0.is_empty() {
+            return Duration::ZERO;
+        }
+        // A move from another system keeps its clients waiting, while its files show that the
+        // servers were meant to have that data.
+        if matches!(self.source(), Source::Import { .. }) {
+            return Duration::ZERO;
+        }
+        QUIET_TIME
+    }
+}
+
+/// Whether two servers mean the same cluster.
+fn agree(one: &Declaration, other: &Declaration, policy: &Policy) -> bool {
+    if policy.knows_own_address {
+        return one == other;
+    }
+    let name = |server: &Declared| server.name.clone();
+    one.voters().map(name).eq(other.voters().map(name))
+}
