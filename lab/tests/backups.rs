@@ -14,17 +14,17 @@ use crate::support::{run, until};
 
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// The backups' folder, relative to the cluster's.
-const FOLDER: &str = "backups";
+/// The backups' directory, relative to the cluster's.
+const DIRECTORY: &str = "backups";
 
 fn scheduled(plan: Plan) -> Plan {
-    let plan = plan.flag("backup-url", FOLDER).flag("backup-interval", "1s");
+    let plan = plan.flag("backup-url", DIRECTORY).flag("backup-interval", "1s");
     plan.flag("backup-keep", 2).flag("backup-keep-daily", 0)
 }
 
 async fn start(plan: Plan) -> Cluster {
     let mut cluster = plan.prepare();
-    std::fs::create_dir(cluster.home().join(FOLDER)).unwrap();
+    std::fs::create_dir(cluster.home().join(DIRECTORY)).unwrap();
     cluster.start_all().await;
     cluster
 }
@@ -34,13 +34,13 @@ fn jangada(cluster: &Cluster, words: &[&str]) -> Output {
     command.args(words).current_dir(cluster.home()).output().expect("the program runs")
 }
 
-fn url_of(folder: &Path) -> String {
-    format!("file://{}/", folder.display())
+fn url_of(directory: &Path) -> String {
+    format!("file://{}/", directory.display())
 }
 
 /// The full backups, oldest first.
 fn backups(cluster: &Cluster) -> Vec<Value> {
-    let listed = jangada(cluster, &["snapshot", "list", FOLDER, "-o", "json"]);
+    let listed = jangada(cluster, &["snapshot", "list", DIRECTORY, "-o", "json"]);
     let all: Vec<Value> = serde_json::from_slice(&listed.stdout).expect("it prints a list");
     all.into_iter().filter(|backup| backup["state"] != "incomplete").collect()
 }
@@ -60,13 +60,13 @@ async fn put_and_back_up(cluster: &Cluster, member: usize, key: &str) -> i64 {
 }
 
 #[test]
-fn backups_are_taken_by_each_leader_pruned_and_never_put_into_another_folder() {
+fn backups_are_taken_by_each_leader_pruned_and_never_put_into_another_directory() {
     run(LIMIT, async {
         let mut cluster = start(scheduled(Plan::new(Program::Jangada, 3))).await;
-        let folder = cluster.home().join(FOLDER);
+        let directory = cluster.home().join(DIRECTORY);
         put_and_back_up(&cluster, 0, "a").await;
         let oldest = backups(&cluster).remove(0);
-        let save = ["snapshot", "save", &url_of(&folder), "--endpoints", &cluster.endpoints()];
+        let save = ["snapshot", "save", &url_of(&directory), "--endpoints", &cluster.endpoints()];
         until(async || jangada(&cluster, &save).status.success().then_some(())).await;
 
         let leader = cluster.leader().await;
@@ -79,12 +79,12 @@ fn backups_are_taken_by_each_leader_pruned_and_never_put_into_another_folder() {
         assert!(!kept.contains(&oldest));
         assert_eq!(kept[0]["manual"], true, "what an operator has saved stays");
 
-        // The folder is missing, and then empty, until the operator accepts it with a backup.
-        std::fs::rename(&folder, folder.with_extension("unmounted")).unwrap();
+        // The directory is missing, and then empty, until the operator accepts it with a backup.
+        std::fs::rename(&directory, directory.with_extension("unmounted")).unwrap();
         cluster.process(survivor).logged("mount it").await;
-        std::fs::create_dir(&folder).expect("no member has created it");
+        std::fs::create_dir(&directory).expect("no member has created it");
         let raised = async |name| cluster.metric(survivor, name).await.filter(|value| *value > 0);
-        until(async || raised("jangada_backup_wrong_folder").await).await;
+        until(async || raised("jangada_backup_wrong_directory").await).await;
         assert!(raised("jangada_backup_failures_total").await.is_some());
         assert!(raised("jangada_backup_size_bytes").await.is_some());
         assert_eq!(backups(&cluster), [] as [Value; 0]);
@@ -94,7 +94,7 @@ fn backups_are_taken_by_each_leader_pruned_and_never_put_into_another_folder() {
         for member in 0..3 {
             cluster.kill(member).await;
         }
-        let restore = ["snapshot", "restore", &url_of(&folder), "--data-dir", "restored"];
+        let restore = ["snapshot", "restore", &url_of(&directory), "--data-dir", "restored"];
         let restored = jangada(&cluster, &restore);
         assert!(restored.status.success(), "{restored:?}");
         let copy = Plan::new(Program::Jangada, 1).folder(0, &cluster.home().join("restored"));
@@ -112,7 +112,7 @@ async fn lose_all_disks(cluster: &mut Cluster) {
 #[test]
 fn a_cluster_that_has_lost_all_disks_starts_from_its_newest_backup_with_new_revisions() {
     run(LIMIT, async {
-        let mut cluster = start(scheduled(Plan::joining(3)).flag("restore-from", FOLDER)).await;
+        let mut cluster = start(scheduled(Plan::joining(3)).flag("restore-from", DIRECTORY)).await;
         put_and_back_up(&cluster, 0, "saved").await;
         let mut seen = vec![header(&cluster).await];
         lose_all_disks(&mut cluster).await;
@@ -120,7 +120,7 @@ fn a_cluster_that_has_lost_all_disks_starts_from_its_newest_backup_with_new_revi
             |cluster: &Cluster| Vec::from_iter(backups(cluster).iter().map(|it| it["url"].clone()));
         let originals = urls(&cluster);
 
-        // Twice from the same backup. Only the second cluster reaches the folder with its own.
+        // Twice from the same backup. Only the second cluster reaches the directory with its own.
         for url in ["--backup-url=missing", "--backup-url=backups"] {
             (0..3).for_each(|member| cluster.start_with(member, &[url]));
             settled(&cluster, 3).await;
@@ -149,7 +149,7 @@ fn a_cluster_that_has_lost_all_disks_starts_from_its_newest_backup_with_new_revi
 #[test]
 fn continuous_backups_outlast_their_leader_and_undo_a_write_only_once() {
     run(LIMIT, async {
-        let plan = Plan::joining(3).flag("backup-url", FOLDER).flag("restore-from", FOLDER);
+        let plan = Plan::joining(3).flag("backup-url", DIRECTORY).flag("restore-from", DIRECTORY);
         let plan = plan.flag("backup-continuous", true).flag("backup-continuous-interval", "1s");
         let mut cluster = start(plan).await;
         settled(&cluster, 3).await;
@@ -204,36 +204,36 @@ fn a_damaged_backup_founds_no_cluster_and_a_standby_keeps_its_revisions() {
 }
 
 #[test]
-fn a_folder_that_is_missing_mistyped_or_without_manifests_founds_no_empty_cluster() {
+fn a_directory_that_is_missing_mistyped_or_without_manifests_founds_no_empty_cluster() {
     run(LIMIT, async {
         let mut cluster = scheduled(Plan::joining(1)).prepare();
         let home = cluster.home().to_owned();
-        let mut assert_waits = async |folder: &str, reason: &str| {
-            cluster.start_with(0, &[&format!("--restore-from={folder}")]);
+        let mut assert_waits = async |directory: &str, reason: &str| {
+            cluster.start_with(0, &[&format!("--restore-from={directory}")]);
             cluster.process(0).logged(reason).await;
             assert!(cluster.terminate(0).await.success());
             assert!(!cluster.members[0].data.join("member").exists());
         };
-        assert_waits(FOLDER, "mount it").await;
+        assert_waits(DIRECTORY, "mount it").await;
         std::fs::create_dir(home.join("typo")).unwrap();
         assert_waits("typo", "has no backup").await;
-        std::fs::create_dir(home.join(FOLDER)).unwrap();
+        std::fs::create_dir(home.join(DIRECTORY)).unwrap();
         let foreign = "20260101T000000.000Z-r1-t0000000000000000-manual.db";
-        std::fs::write(home.join(FOLDER).join(foreign), "").unwrap();
-        assert_waits(FOLDER, "not written with this key").await;
+        std::fs::write(home.join(DIRECTORY).join(foreign), "").unwrap();
+        assert_waits(DIRECTORY, "not written with this key").await;
     });
 }
 
 #[test]
 fn restores_and_forced_recoveries_in_quick_succession_use_no_revision_twice() {
     run(LIMIT, async {
-        let mut cluster = start(scheduled(Plan::joining(1)).flag("restore-from", FOLDER)).await;
+        let mut cluster = start(scheduled(Plan::joining(1)).flag("restore-from", DIRECTORY)).await;
         put_and_back_up(&cluster, 0, "a").await;
         lose_all_disks(&mut cluster).await;
         cluster.start(0);
         let mut last = put_and_back_up(&cluster, 0, "b").await;
 
-        // None of these clusters reaches the folder with a backup of its own.
+        // None of these clusters reaches the directory with a backup of its own.
         for is_forced in [false, false, true, false] {
             // The clock gains too little on a cluster that has lasted only for a moment.
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -254,7 +254,7 @@ fn restores_and_forced_recoveries_in_quick_succession_use_no_revision_twice() {
 #[test]
 fn an_orderly_stop_of_all_members_uploads_the_last_changes() {
     run(LIMIT, async {
-        let plan = Plan::joining(3).flag("backup-url", FOLDER).flag("restore-from", FOLDER);
+        let plan = Plan::joining(3).flag("backup-url", DIRECTORY).flag("restore-from", DIRECTORY);
         let plan = plan.flag("backup-continuous", true).flag("backup-continuous-interval", "1h");
         let mut cluster = start(plan).await;
         settled(&cluster, 3).await;
@@ -273,7 +273,7 @@ fn an_orderly_stop_of_all_members_uploads_the_last_changes() {
 }
 
 #[test]
-fn a_folder_that_only_its_writer_sees_is_reported_and_nothing_counts_as_verified() {
+fn a_directory_that_only_its_writer_sees_is_reported_and_nothing_counts_as_verified() {
     run(LIMIT, async {
         let mut cluster = Plan::new(Program::Jangada, 3).prepare();
         for member in 0..3 {
@@ -287,7 +287,7 @@ fn a_folder_that_only_its_writer_sees_is_reported_and_nothing_counts_as_verified
             }
             Some(sum)
         };
-        until(async || sum("jangada_backup_wrong_folder").await.filter(|sum| *sum == 2)).await;
+        until(async || sum("jangada_backup_wrong_directory").await.filter(|sum| *sum == 2)).await;
         assert_eq!(sum("jangada_backup_verified_revision").await, Some(0));
     });
 }

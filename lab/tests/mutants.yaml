@@ -317,10 +317,10 @@ mutants:
     before: "if self.logs != self.snapshots {"
     after: "if true {"
 
-- name: backups_go_to_any_folder
+- name: backups_go_to_any_directory
   bug: Backups go on in an empty directory while their share is not mounted
   find: jangada sim --seed 0 --seeds 1000 --world backups
-  prints: another folder is reported
+  prints: another directory is reported
   edits:
   - file: crates/ops/src/backup/schedule/survey.rs
     before: "let lacks_full = !has_newest_full(catalog, lineage);"
@@ -336,12 +336,12 @@ mutants:
     after: "            (Moment::Newest, _) => target.last = *timeline.backups.iter().max_by_key(|it| it.name.taken_ms).unwrap(),\n            _ => {}"
 
 - name: rehearsal_ends_production
-  bug: A rehearsal in production's folder counts as its successor for ever
+  bug: A rehearsal in production's directory counts as its successor for ever
   find: jangada sim --seed 0 --seeds 1000 --world backups
-  prints: a second cluster in the folder is reported
+  prints: a second cluster in the directory is reported
   edits:
   - file: crates/ops/src/backup/catalog.rs
-    before: "end.index >= place.index"
+    before: "end.index >= position.index"
     after: "end.index > 0"
 
 - name: restored_cluster_waits_an_interval

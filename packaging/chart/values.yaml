@@ -77,7 +77,7 @@ restore:
   # The backup from which the cluster starts if all members are empty. Of a URL that ends in /, it
   # takes the newest, so the value of backup.url lets the cluster survive the loss of all volumes.
   from: ""
-  # A revision or a time in that folder, such as 2027-01-31T10:41:00Z. Remove it afterwards.
+  # A revision or a time in that directory, such as 2027-01-31T10:41:00Z. Remove it afterwards.
   to: ""
 
 standby:

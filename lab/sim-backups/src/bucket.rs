@@ -61,8 +61,8 @@ struct SimKey(&'static str);
 #[derive(Clone, Debug)]
 pub(crate) struct BucketClock(pub(crate) Arc<SimBucket>);
 
-pub(crate) fn folder() -> Location {
-    Location::of_folder("file:///backups").expect("it is a URL")
+pub(crate) fn directory() -> Location {
+    Location::of_directory("file:///backups").expect("it is a URL")
 }
 
 pub(crate) fn key(secret: &'static str) -> Key {
@@ -85,13 +85,13 @@ impl SimBucket {
         Arc::new(Route { bucket: Arc::clone(self), is_cut: AtomicBool::new(false) })
     }
 
-    /// The repository of the whole folder, or of a timeline in it.
+    /// The repository of the whole directory, or of a timeline in it.
     pub(crate) fn repository(
         self: &Arc<Self>,
         timeline: Option<&str>,
         key: Option<Key>,
     ) -> Repository {
-        let location = timeline.map_or(folder(), |timeline| folder().with_object(timeline));
+        let location = timeline.map_or(directory(), |timeline| directory().with_object(timeline));
         Repository::over(&location, self.route(), key)
     }
 }
@@ -121,11 +121,11 @@ impl Route {
 }
 
 impl Bucket for Route {
-    fn list(&self, folder: &str, from: &str) -> io::Result<Vec<(String, u64)>> {
+    fn list(&self, directory: &str, from: &str) -> io::Result<Vec<(String, u64)>> {
         let store = self.request()?;
         let inside = store.objects.range(from.to_owned()..).filter_map(|(name, content)| {
-            let entry = name.strip_prefix(folder)?.split('/').next()?;
-            Some((format!("{folder}{entry}"), content.len() as u64))
+            let entry = name.strip_prefix(directory)?.split('/').next()?;
+            Some((format!("{directory}{entry}"), content.len() as u64))
         });
         Ok(BTreeMap::from_iter(inside).into_iter().collect())
     }

@@ -1,4 +1,4 @@
-//! Restores from a copy of the folder, and compares the result with the clusters' histories.
+//! Restores from a copy of the directory, and compares the result with the clusters' histories.
 
 use std::io::Cursor;
 use std::rc::Rc;
@@ -7,7 +7,9 @@ use std::sync::Arc;
 use jangada_etcd::bolt::Reader;
 use jangada_etcd::etcd_file::fetch;
 use jangada_kv::{Import, ImportMetadata, LEASE_TTL_MAX};
-use jangada_ops::backup::{BackupError, Catalog, Key, Moment, Place, RestorePlan, restore};
+use jangada_ops::backup::{
+    BackupError, Catalog, Key, Moment, RestorePlan, TimelinePosition, restore,
+};
 use jangada_server::etcd_file::import_rows;
 use jangada_sim::SimDisk;
 use jangada_sim::run::tasks::Judge;
@@ -35,7 +37,7 @@ pub(crate) struct Fetched {
     pub(crate) plan: RestorePlan,
     pub(crate) file: Vec<u8>,
     pub(crate) contents: Contents,
-    place: Place,
+    position: TimelinePosition,
 }
 
 /// A disk with the store of a snapshot file, or an empty one, at no less than `revision_min`.
@@ -66,14 +68,15 @@ impl Drill<'_> {
         };
         let restored = restore(&repository, moment, attempt)?;
         let (plan, file) = restored.ok_or(BackupError::Setting("it is empty".into()))?;
-        let place = plan.last().and_then(|last| last.place).expect("all backups have a timeline");
+        let position =
+            plan.last().and_then(|last| last.position).expect("all backups have a timeline");
         let contents = Contents::of(&open_store(&import(Some(&file), None)).reader());
 
         let had_it = |cluster: &Rc<Cluster>| {
             let history = cluster.history.borrow();
             if plan.stop.is_none() {
                 return history
-                    .get(place.index as usize - 1)
+                    .get(position.index as usize - 1)
                     .is_some_and(|(_, had)| *had == contents);
             }
             // Leases and users have no revisions, but no key may get a lease that never ends.
@@ -82,14 +85,14 @@ impl Drill<'_> {
                 .any(|(_, had)| had.revision == contents.revision && had.keys == contents.keys)
                 && contents.leases.iter().all(|(_, ttl)| *ttl < LEASE_TTL_MAX)
         };
-        let mut histories = self.clusters.iter().filter(|had| had.id == place.timeline.cluster);
+        let mut histories = self.clusters.iter().filter(|had| had.id == position.timeline.cluster);
         let is_wanted = !matches!(moment, Moment::Revision(wanted) if wanted != contents.revision);
         let is_right = histories.any(had_it) && is_wanted;
         self.judge.require(is_right, HAD, || format!("{plan} gives {contents:?}"));
 
         let is_chain = !plan.incrementals.is_empty();
         self.judge.count(if is_chain { "chains restored" } else { "full restores" });
-        Ok(Fetched { plan, file, contents, place })
+        Ok(Fetched { plan, file, contents, position })
     }
 
     /// Restores the newest state. If the bucket has damaged that, it follows the error's advice.
@@ -115,8 +118,8 @@ impl Drill<'_> {
         let due = due.max(verified.name.index() as usize);
 
         // A later state may equal an earlier one, such as after a lease has come and gone.
-        let is_fresh = restored.as_ref().is_ok_and(|Fetched { place, contents, .. }| {
-            place.timeline.cluster == cluster.id
+        let is_fresh = restored.as_ref().is_ok_and(|Fetched { position, contents, .. }| {
+            position.timeline.cluster == cluster.id
                 && history[due - 1..].iter().any(|(_, had)| had == contents)
         });
         self.judge.require(is_fresh, "a restore loses no more than the reported lag", || {
@@ -127,7 +130,7 @@ impl Drill<'_> {
 
     /// Restores any moment in the spans of `cluster`, and returns it if that has worked.
     pub(crate) fn check_moment(&self, cluster: &Cluster, are_clocks_right: bool) -> Option<Moment> {
-        let spans = self.catalog().timeline(cluster.lineage().timeline?)?.spans();
+        let spans = self.catalog().timeline(cluster.lineage().timeline?)?.chains();
         let span = pick(&spans)?;
         let (first, last) = (span.full.name, span.backups().last()?.name);
         let moment = match are_clocks_right && !cluster.was_set_back && one_in(2) {
@@ -138,10 +141,10 @@ impl Drill<'_> {
         let restored = self.restore(moment);
         let has_damage = self.bucket.store().has_damage;
         let is_right = match (&restored, moment) {
-            (Ok(Fetched { place, .. }), Moment::Time(time_ms)) => {
+            (Ok(Fetched { position, .. }), Moment::Time(time_ms)) => {
                 let earlier = span.backups().filter(|backup| backup.name.taken_ms <= time_ms);
-                Some(place.index) >= earlier.map(|backup| backup.name.index()).max()
-                    && unix_ms(cluster.history.borrow()[place.index as usize - 1].0) <= time_ms
+                Some(position.index) >= earlier.map(|backup| backup.name.index()).max()
+                    && unix_ms(cluster.history.borrow()[position.index as usize - 1].0) <= time_ms
             }
             (Ok(_), _) => true,
             (Err(error), _) if has_damage && error.is_damage() => true,
@@ -158,14 +161,14 @@ impl Drill<'_> {
     /// Damages or removes an incremental backup of the newest chain. The restore must get around
     /// it, or else name it and an earlier point that works.
     pub(crate) fn check_damage(self) {
-        let Ok(Fetched { plan, place, .. }) = self.restore(Moment::Newest) else { return };
+        let Ok(Fetched { plan, position, .. }) = self.restore(Moment::Newest) else { return };
         let Some(backup) = pick(&plan.incrementals) else { return };
         // Nothing shows that the last one is gone.
         self.bucket.damage(&backup.name.to_string(), plan.incrementals.last() != Some(backup));
         self.judge.count("incremental backups damaged");
 
         let is_named = match self.restore(Moment::Newest) {
-            Ok(again) => again.place == place && !again.plan.incrementals.contains(backup),
+            Ok(again) => again.position == position && !again.plan.incrementals.contains(backup),
             Err(BackupError::Unrestorable { cause, newest: Some(newest), .. }) => {
                 let names_it = cause.to_string().contains(&format!("{:020}", backup.name.index()));
                 (names_it || !plan.bypassed.is_empty())

@@ -1,4 +1,4 @@
-//! What happens to a cluster and its folder, in any order.
+//! What happens to a cluster and its directory, in any order.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use jangada_sim::runtime::executor::{
     between, now_us, one_in, pick, random, sleep, sleep_between, timeout, with,
 };
 
-use crate::bucket::{SimBucket, folder, key};
+use crate::bucket::{SimBucket, directory, key};
 use crate::cluster::{Cluster, Setup, unix_ms};
 use crate::drill::{Drill, import};
 
@@ -60,7 +60,7 @@ pub(crate) async fn run(judge: Judge, size: u64, until_us: u64) {
     bucket.store().corrupts = one_in(3);
     bucket.store().lock_us = if one_in(4) { between(LOCK_US) } else { 0 };
     let settings = BackupSettings {
-        location: folder(),
+        location: directory(),
         interval: Duration::from_secs(between((10, 40))),
         incremental_interval: (!one_in(6)).then(|| Duration::from_secs(between((1, 4)))),
         retention: Retention { last: between((1, 3)) as usize, daily: between((0, 2)) as usize },
@@ -191,15 +191,15 @@ impl Operator {
         (store.is_down, store.is_slow, store.quota) = (false, false, None);
     }
 
-    /// Lets an empty directory take the folder's place for a while.
+    /// Lets an empty directory take the backup directory's place for a while.
     async fn unmount(&self) {
-        const TOLD: &str = "another folder is reported, and gets no backups";
+        const TOLD: &str = "another directory is reported, and gets no backups";
         self.settle(GOES_ON).await;
         self.note("shares not mounted");
         self.bucket().store().late.clear();
         let objects = std::mem::take(&mut self.bucket().store().objects);
         let cluster = self.production();
-        let is_told = || cluster.members.iter().all(|member| member.figures().is_misplaced);
+        let is_told = || cluster.members.iter().all(|member| member.figures().has_wrong_directory);
         self.wait(TOLD, is_told).await;
         sleep_between(OUTAGE_US).await;
         let others = std::mem::replace(&mut self.bucket().store().objects, objects);
@@ -208,7 +208,7 @@ impl Operator {
 
     /// Runs a second cluster with production's flags, which has restored a backup or is empty.
     async fn rehearse(&mut self) {
-        const TOLD: &str = "a second cluster in the folder is reported, and no restore guesses";
+        const TOLD: &str = "a second cluster in the directory is reported, and no restore guesses";
         self.settle(GOES_ON).await;
         self.note("second clusters");
         let production = self.production();
@@ -290,12 +290,13 @@ impl Operator {
         let count_own = || {
             let catalog = self.drill().catalog();
             let own = verified.name.timeline().and_then(|id| catalog.timeline(id));
-            own.map_or(0, |own| own.spans().len())
+            own.map_or(0, |own| own.chains().len())
         };
         let before = count_own();
 
-        let place = cluster.lineage().place_at(cluster.history.borrow().len() as u64 + 1);
-        let name = |_| BackupName { place, kind: BackupKind::Full, tag: random(), ..verified.name };
+        let position = cluster.lineage().position_at(cluster.history.borrow().len() as u64 + 1);
+        let name =
+            |_| BackupName { position, kind: BackupKind::Full, tag: random(), ..verified.name };
         let objects: Vec<_> = (0..4)
             .map(name)
             .flat_map(|name| [name.to_string(), format!("{name}.sha256")])
@@ -385,7 +386,7 @@ impl Operator {
         // A cluster that has begun a new timeline reports the old one, which the operator moves.
         let Some(own) = cluster.lineage().timeline else { return };
         let catalog = self.drill().catalog();
-        if catalog.living().any(|timeline| timeline.id != own) {
+        if catalog.active().any(|timeline| timeline.id != own) {
             let invariant = "the history that a cluster has lost is reported";
             self.expect(&cluster, invariant, |figures| figures.other_timelines > 0).await;
             self.remove_objects(|name| !name.contains(&own.to_string()));
@@ -486,7 +487,9 @@ impl Operator {
         let locked = self.bucket().store().lock_us.div_ceil(interval.as_micros() as u64) as usize;
         let is_bounded = || {
             let catalog = self.drill().catalog();
-            catalog.living().all(|timeline| timeline.spans().len() <= last + 2 * daily + locked + 2)
+            catalog
+                .active()
+                .all(|timeline| timeline.chains().len() <= last + 2 * daily + locked + 2)
         };
         self.wait("old backups are deleted", is_bounded).await;
     }

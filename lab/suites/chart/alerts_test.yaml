@@ -26,7 +26,7 @@ tests:
       - {series: 'jangada_backup_lag_seconds{job="jangada"}', values: 0+60x60}
       - {series: 'jangada_backup_continuous_interval_seconds{job="jangada"}', values: 5x60}
       - {series: 'jangada_backup_other_lines{job="jangada"}', values: 1x60}
-      - {series: 'jangada_backup_wrong_folder{job="jangada"}', values: 1x60}
+      - {series: 'jangada_backup_wrong_directory{job="jangada"}', values: 1x60}
       - {series: 'jangada_backup_wrong_key{job="jangada"}', values: 1x60}
       - {series: 'jangada_backup_damages_total{job="jangada"}', values: 0x20 1x40}
       - {series: 'jangada_backup_foreign_objects{job="jangada"}', values: 2x60}
@@ -41,8 +41,8 @@ tests:
           - {labels: '{alertname="JangadaBackupOverdue"}', value: 1}
           - {labels: '{alertname="JangadaBackupsFail"}', value: 1}
           - {labels: '{alertname="JangadaBackupLags"}', value: 1}
-          - {labels: '{alertname="JangadaBackupFolderShared"}', value: 1}
-          - {labels: '{alertname="JangadaBackupFolderWrong"}', value: 1}
+          - {labels: '{alertname="JangadaBackupDirectoryShared"}', value: 1}
+          - {labels: '{alertname="JangadaBackupDirectoryWrong"}', value: 1}
           - {labels: '{alertname="JangadaBackupKeyWrong"}', value: 1}
           - {labels: '{alertname="JangadaBackupDamaged"}', value: 1}
           - {labels: '{alertname="JangadaBackupObjectsForeign"}', value: 1}

@@ -115,15 +115,15 @@ groups:
         annotations:
           summary: "A restore of {{ $labels.job }} would lose more than a minute."
           description: The bucket is slow or fails, or no second member can read it. See the logs.
-      - alert: JangadaBackupFolderShared
+      - alert: JangadaBackupDirectoryShared
         expr: max by (namespace, job) (jangada_backup_other_lines{job="jangada"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Another cluster has backups in the folder of {{ $labels.job }}."
-          description: A restore would wait. Give that cluster its own folder, and move its backups.
-      - alert: JangadaBackupFolderWrong
-        expr: jangada_backup_wrong_folder{job="jangada"} > 0
+          summary: "Another cluster has backups in the directory of {{ $labels.job }}."
+          description: A restore would wait. Move that cluster and its backups to another directory.
+      - alert: JangadaBackupDirectoryWrong
+        expr: jangada_backup_wrong_directory{job="jangada"} > 0
         for: 2m
         labels: {severity: warning}
         annotations:

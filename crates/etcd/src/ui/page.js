@@ -581,7 +581,7 @@ function problemsOfBackups(backup, add) {
     const newest = backup.bytes === null ? "There is no verified backup"
       : `The newest verified full backup is ${duration(backup.age_ms)} old`;
     const failing = backup.failing.length
-      ? `, and ${namesOf(backup.failing)} cannot use the folder` : "";
+      ? `, and ${namesOf(backup.failing)} cannot use the backup directory` : "";
     add("warn", `${newest}${failing}.`,
       "The members' logs say why. Check `--backup-url` and its credentials. They keep trying.");
   }
@@ -597,11 +597,11 @@ function problemsOfBackups(backup, add) {
       "The members' logs say what is lacking. Until then, test a restore on another machine.");
   }
   if (backup.other_timelines) {
-    add("warn", "Another cluster has backups in this one's folder, so a restore would wait.",
-      "Give that cluster a folder of its own, and move its backups there.");
+    add("warn", "Another cluster has backups in this one's directory, so a restore would wait.",
+      "Give that cluster a directory of its own, and move its backups there.");
   }
   if (backup.foreign_objects) {
-    add("warn", "The backups' folder has objects that were not written with the cluster's key.",
+    add("warn", "The backup directory has objects that were not written with the cluster's key.",
       "`jangada snapshot list` names them. Move them away, and check who can write there.");
   }
 }

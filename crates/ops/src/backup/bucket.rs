@@ -1,4 +1,4 @@
-//! The objects in a folder: in a directory, in an object store, or in the simulator.
+//! The objects in a directory: in a directory, in an object store, or in the simulator.
 //!
 //! The content comes from a storage engine and goes into one, both of which block. So all methods
 //! block too. Memory holds at most one part of an object at a time.
@@ -24,12 +24,12 @@ const PART_BYTES: usize = 16 << 20;
 /// Writes the content of an object.
 pub type Produce<'a> = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + 'a>;
 
-/// Named objects. A name is relative to the folder of the backups, and may contain `/`.
+/// Named objects. A name is relative to the directory of the backups, and may contain `/`.
 #[expect(clippy::missing_errors_doc, reason = "all errors are those of the store")]
 pub trait Bucket: Debug + Send + Sync {
-    /// The names and sizes of the objects and folders directly in `folder`, which is empty or ends
-    /// in `/`. It may leave out those that sort before the name `from`.
-    fn list(&self, folder: &str, from: &str) -> io::Result<Vec<(String, u64)>>;
+    /// The names and sizes of the objects and directories directly in `directory`, which is empty
+    /// or ends in `/`. It may leave out those that sort before the name `from`.
+    fn list(&self, directory: &str, from: &str) -> io::Result<Vec<(String, u64)>>;
 
     /// Whether the object exists.
     fn contains(&self, name: &str) -> io::Result<bool>;
@@ -65,11 +65,11 @@ impl Directory {
 }
 
 impl Bucket for Directory {
-    fn list(&self, folder: &str, from: &str) -> io::Result<Vec<(String, u64)>> {
+    fn list(&self, directory: &str, from: &str) -> io::Result<Vec<(String, u64)>> {
         self.check_exists()?;
         let mut objects = Vec::new();
-        for entry in unless_missing(fs::read_dir(self.0.join(folder)))?.into_iter().flatten() {
-            let name = format!("{folder}{}", entry?.file_name().to_string_lossy());
+        for entry in unless_missing(fs::read_dir(self.0.join(directory)))?.into_iter().flatten() {
+            let name = format!("{directory}{}", entry?.file_name().to_string_lossy());
             if *name >= *from
                 && let Some(file) = unless_missing(fs::metadata(self.0.join(&name)))?
             {
@@ -92,7 +92,7 @@ impl Bucket for Directory {
         self.check_exists()?;
         let number = getrandom::u32().map_err(io::Error::other)?;
         let (path, draft) = (self.0.join(name), self.0.join(format!("{name}#{number}")));
-        let mut folders = path.ancestors().skip(1).take(name.split('/').count());
+        let mut directories = path.ancestors().skip(1).take(name.split('/').count());
         let write = || {
             fs::DirBuilder::new().mode(0o700).recursive(true).create(path.with_file_name(""))?;
             let file = File::options().write(true).create_new(true).mode(0o600).open(&draft)?;
@@ -102,7 +102,7 @@ impl Bucket for Directory {
             fs::rename(&draft, &path)
         };
         write().inspect_err(|_| drop(fs::remove_file(&draft)))?;
-        folders.try_for_each(|folder| File::open(folder)?.sync_all())
+        directories.try_for_each(|directory| File::open(directory)?.sync_all())
     }
 
     fn delete(&self, name: &str) -> io::Result<()> {
@@ -110,11 +110,11 @@ impl Bucket for Directory {
     }
 }
 
-/// A folder in an object store. No method may be called from a task of a runtime.
+/// A directory in an object store. No method may be called from a task of a runtime.
 #[derive(Debug)]
 pub(super) struct Objects {
     store: Arc<dyn ObjectStore>,
-    folder: Path,
+    directory: Path,
     /// `None` once this is being dropped.
     runtime: Option<Runtime>,
 }
@@ -127,13 +127,13 @@ impl Drop for Objects {
 }
 
 impl Objects {
-    pub(super) fn new(store: Arc<dyn ObjectStore>, folder: Path) -> io::Result<Objects> {
+    pub(super) fn new(store: Arc<dyn ObjectStore>, directory: Path) -> io::Result<Objects> {
         let runtime = Some(Builder::new_current_thread().enable_all().build()?);
-        Ok(Objects { store, folder, runtime })
+        Ok(Objects { store, directory, runtime })
     }
 
     fn path(&self, name: &str) -> Path {
-        name.split_terminator('/').fold(self.folder.clone(), Path::join)
+        name.split_terminator('/').fold(self.directory.clone(), Path::join)
     }
 
     fn wait<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
@@ -156,9 +156,9 @@ pub(super) fn explained(error: object_store::Error) -> io::Error {
 }
 
 impl Bucket for Objects {
-    fn list(&self, folder: &str, from: &str) -> io::Result<Vec<(String, u64)>> {
-        let prefix = self.path(folder);
-        let (objects, folders) = if from.is_empty() {
+    fn list(&self, directory: &str, from: &str) -> io::Result<Vec<(String, u64)>> {
+        let prefix = self.path(directory);
+        let (objects, directories) = if from.is_empty() {
             let listed = self.wait(self.store.list_with_delimiter(Some(&prefix)))?;
             (listed.objects, listed.common_prefixes)
         } else {
@@ -166,9 +166,9 @@ impl Bucket for Objects {
             (self.wait(listed.try_collect())?, Vec::new())
         };
         let objects = objects.into_iter().map(|object| (object.location, object.size));
-        let all = objects.chain(folders.into_iter().map(|path| (path, 0)));
+        let all = objects.chain(directories.into_iter().map(|path| (path, 0)));
         let named =
-            all.filter_map(|(path, size)| Some((format!("{folder}{}", path.filename()?), size)));
+            all.filter_map(|(path, size)| Some((format!("{directory}{}", path.filename()?), size)));
         Ok(named.collect())
     }
 

@@ -1,26 +1,28 @@
-//! What a folder holds, as far as a listing shows: its timelines, and their chains.
+//! What a directory holds, as far as a listing shows: its timelines, and their chains.
 //!
 //! A restored cluster *ends* the timelines that it finds, at the states that they have reached. A
-//! timeline is *living* unless it was ended at its newest state.
+//! timeline is *active* unless it was ended at its newest state.
 //!
-//! For example, production has reached the index 70 when a rehearsal is restored from its folder
+//! For example, production has reached the index 70 when a rehearsal is restored from its directory
 //! and writes there too. The rehearsal ends production's timeline at 70. Production's next backup
-//! has the index 75, so both timelines are living, and a restore has to be told which to take.
+//! has the index 75, so both timelines are active, and a restore has to be told which to take.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::name::INCREMENTALS;
 use super::repository::MANIFEST_ENDING;
-use super::{Backup, BackupError, BackupKind, BackupName, Lineage, Place, Repository, TimelineId};
+use super::{
+    Backup, BackupError, BackupKind, BackupName, Lineage, Repository, TimelineId, TimelinePosition,
+};
 
-/// The backups in a folder.
+/// The backups in a directory.
 #[derive(Debug, Default)]
 pub struct Catalog {
     /// Each after those that it has ended.
     pub timelines: Vec<Timeline>,
     /// The manual backups of clusters without a schedule, by revision.
-    pub loose: Vec<Backup>,
+    pub without_timeline: Vec<Backup>,
     /// The objects of unfinished uploads and deletions, each with the backup that it belongs to.
     pub leftovers: Vec<(String, Backup)>,
     /// What is named like a backup, but was not written with the repository's key.
@@ -43,7 +45,7 @@ pub struct Timeline {
 
 /// A full backup, and the states after it that can be restored from it.
 #[derive(Debug)]
-pub struct Span {
+pub struct Chain {
     /// The full backup.
     pub full: Backup,
     /// The incremental backups that build on it, in order.
@@ -61,37 +63,46 @@ impl Catalog {
 
     /// Lists the incremental backups only from `start` on, and in each other timeline only from its
     /// newest full backup on.
-    pub(super) fn since(repository: &Repository, start: Option<Place>) -> io::Result<Catalog> {
+    pub(super) fn since(
+        repository: &Repository,
+        start: Option<TimelinePosition>,
+    ) -> io::Result<Catalog> {
         Catalog::list(repository, |newest| {
             start.filter(|start| start.timeline == newest.timeline).unwrap_or(newest).index
         })
     }
 
     /// `from` gets the state of a timeline's newest full backup, and returns an index.
-    fn list(repository: &Repository, from: impl Fn(Place) -> u64) -> io::Result<Catalog> {
+    fn list(
+        repository: &Repository,
+        from: impl Fn(TimelinePosition) -> u64,
+    ) -> io::Result<Catalog> {
         let mut catalog = Catalog::default();
         let mut fulls_by_timeline = BTreeMap::<_, Vec<_>>::new();
         let objects = repository.bucket.list("", "")?;
 
         // A timeline whose full backups are lost must not vanish, or its parent would be restored.
         if objects.iter().any(|(name, _)| name == INCREMENTALS.trim_end_matches('/')) {
-            for (folder, _) in repository.bucket.list(INCREMENTALS, "")? {
-                let id = folder.strip_prefix(INCREMENTALS).and_then(TimelineId::parse);
+            for (directory, _) in repository.bucket.list(INCREMENTALS, "")? {
+                let id = directory.strip_prefix(INCREMENTALS).and_then(TimelineId::parse);
                 fulls_by_timeline.extend(id.map(|id| (id, Vec::new())));
             }
         }
         for full in catalog.sort_out(repository, objects) {
             match full.name.timeline() {
                 Some(id) => fulls_by_timeline.entry(id).or_default().push(full),
-                None => catalog.loose.push(full),
+                None => catalog.without_timeline.push(full),
             }
         }
 
         for (id, mut backups) in fulls_by_timeline {
             let newest = backups.last().map_or(0, |full| full.name.index());
-            let start = Place { timeline: id, index: from(Place { timeline: id, index: newest }) };
+            let start = TimelinePosition {
+                timeline: id,
+                index: from(TimelinePosition { timeline: id, index: newest }),
+            };
             let lineage = newest_lineage(repository, &backups)?;
-            let incrementals = repository.bucket.list(&id.folder(), &start.prefix())?;
+            let incrementals = repository.bucket.list(&id.directory(), &start.prefix())?;
             backups.extend(catalog.sort_out(repository, incrementals));
             backups.sort_unstable();
             if !backups.is_empty() {
@@ -138,26 +149,30 @@ impl Catalog {
 
     /// Whether no other timeline has ended this one at its newest state.
     #[must_use]
-    pub fn is_living(&self, timeline: &Timeline) -> bool {
-        !self.is_ended_at(Place { timeline: timeline.id, index: timeline.newest().index() })
+    pub fn is_active(&self, timeline: &Timeline) -> bool {
+        !self.is_ended_at(TimelinePosition {
+            timeline: timeline.id,
+            index: timeline.newest().index(),
+        })
     }
 
     /// Whether a restored cluster has succeeded this state, or a later one of its timeline.
-    pub(super) fn is_ended_at(&self, place: Place) -> bool {
+    pub(super) fn is_ended_at(&self, position: TimelinePosition) -> bool {
         let mut ends = self.timelines.iter().flat_map(Timeline::ends);
-        ends.any(|end| end.timeline == place.timeline && end.index >= place.index)
+        ends.any(|end| end.timeline == position.timeline && end.index >= position.index)
     }
 
-    /// The living timelines.
-    pub fn living(&self) -> impl Iterator<Item = &Timeline> {
-        self.timelines.iter().filter(|timeline| self.is_living(timeline))
+    /// The active timelines.
+    pub fn active(&self) -> impl Iterator<Item = &Timeline> {
+        self.timelines.iter().filter(|timeline| self.is_active(timeline))
     }
 
     /// The newest state of each timeline, whoever has written it.
-    pub(super) fn last_places(&self) -> Vec<Place> {
+    pub(super) fn last_positions(&self) -> Vec<TimelinePosition> {
         let names = self.timelines.iter().map(Timeline::newest).chain(self.foreign.clone());
-        let places: BTreeSet<_> = names.filter_map(|name| name.place).collect();
-        let last: BTreeMap<_, _> = places.into_iter().map(|last| (last.timeline, last)).collect();
+        let positions: BTreeSet<_> = names.filter_map(|name| name.position).collect();
+        let last: BTreeMap<_, _> =
+            positions.into_iter().map(|last| (last.timeline, last)).collect();
         last.into_values().collect()
     }
 
@@ -194,11 +209,11 @@ impl Timeline {
 
     /// The state from which its cluster was restored.
     #[must_use]
-    pub fn parent(&self) -> Option<Place> {
+    pub fn parent(&self) -> Option<TimelinePosition> {
         self.lineage.as_ref()?.parent
     }
 
-    fn ends(&self) -> &[Place] {
+    fn ends(&self) -> &[TimelinePosition] {
         self.lineage.as_ref().and_then(|lineage| lineage.ends.as_deref()).unwrap_or_default()
     }
 
@@ -219,7 +234,7 @@ impl Timeline {
     pub(super) fn predecessor(&self, backup: BackupName) -> Result<Option<Backup>, BackupError> {
         let Some(index) = backup.after() else { return Ok(None) };
         let missing = || {
-            let name = format!("{}-*", Place { timeline: self.id, index }.prefix());
+            let name = format!("{}-*", TimelinePosition { timeline: self.id, index }.prefix());
             let before = backup.moment();
             BackupError::damaged(name, format!("or its full backup is missing before {before}"))
         };
@@ -233,8 +248,8 @@ impl Timeline {
     }
 
     /// What it takes to restore the state of `last`.
-    pub(super) fn chain(&self, last: Backup) -> Result<Span, BackupError> {
-        let mut span = Span { full: last, incrementals: Vec::new() };
+    pub(super) fn chain(&self, last: Backup) -> Result<Chain, BackupError> {
+        let mut span = Chain { full: last, incrementals: Vec::new() };
         while let Some(predecessor) = self.predecessor(span.full.name)? {
             span.incrementals.push(std::mem::replace(&mut span.full, predecessor));
         }
@@ -244,13 +259,13 @@ impl Timeline {
 
     /// All that can be restored, in order. The backups after a missing one are in no span.
     #[must_use]
-    pub fn spans(&self) -> Vec<Span> {
-        let (mut spans, mut span_of) = (Vec::<Span>::new(), BTreeMap::new());
+    pub fn chains(&self) -> Vec<Chain> {
+        let (mut spans, mut span_of) = (Vec::<Chain>::new(), BTreeMap::new());
         for backup @ Backup { name, .. } in self.backups.iter().copied() {
             let Some(after) = name.after() else {
                 span_of
                     .extend((name.kind == BackupKind::Full).then(|| (name.index(), spans.len())));
-                spans.push(Span { full: backup, incrementals: Vec::new() });
+                spans.push(Chain { full: backup, incrementals: Vec::new() });
                 continue;
             };
             if let Some(&at) = span_of.get(&after) {
@@ -262,7 +277,7 @@ impl Timeline {
     }
 }
 
-impl Span {
+impl Chain {
     /// Its backups, in order.
     pub fn backups(&self) -> impl Iterator<Item = Backup> {
         [self.full].into_iter().chain(self.incrementals.iter().copied())

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::name::{BackupName, Place, TimelineId};
+use super::name::{BackupName, TimelineId, TimelinePosition};
 use super::repository::{Backup, Digest};
 use crate::overview::TestOutcome;
 
@@ -24,10 +24,10 @@ pub struct Lineage {
     /// When the timeline began, in Unix milliseconds.
     pub(super) since_ms: u64,
     /// The state from which the cluster was restored.
-    pub parent: Option<Place>,
+    pub parent: Option<TimelinePosition>,
     /// The timelines that this one succeeds, each with its last state at that time. `None` until a
-    /// writer has listed the folder.
-    pub(super) ends: Option<Vec<Place>>,
+    /// writer has listed the directory.
+    pub(super) ends: Option<Vec<TimelinePosition>>,
 
     /// The member that takes and prunes backups.
     pub(super) writer: Option<Holder>,
@@ -35,7 +35,8 @@ pub struct Lineage {
     pub(super) verifier: Option<Holder>,
 
     /// The URL under which the writer has stored `full`.
-    pub(super) folder: String,
+    #[serde(rename = "folder")]
+    pub(super) url: String,
     /// The newest full backup.
     pub(super) full: Option<Link>,
     /// The newest backup of any kind, which the next incremental backup continues.
@@ -111,20 +112,20 @@ impl Lineage {
 
     /// The lineage of a cluster that is restored from the state `parent`.
     #[must_use]
-    pub fn child_of(parent: Option<Place>) -> Lineage {
+    pub fn child_of(parent: Option<TimelinePosition>) -> Lineage {
         Lineage { parent, ..Lineage::default() }
     }
 
     /// The lineage of a cluster that is restored from this one's state at `index`.
     #[must_use]
     pub fn restored_at(&self, index: u64) -> Lineage {
-        Lineage::child_of(self.place_at(index).or(self.parent))
+        Lineage::child_of(self.position_at(index).or(self.parent))
     }
 
     /// This cluster's state at `index`, if it has a timeline.
     #[must_use]
-    pub fn place_at(&self, index: u64) -> Option<Place> {
-        self.timeline.map(|timeline| Place { timeline, index })
+    pub fn position_at(&self, index: u64) -> Option<TimelinePosition> {
+        self.timeline.map(|timeline| TimelinePosition { timeline, index })
     }
 
     /// The ID of the member that takes the backups.
@@ -139,7 +140,11 @@ impl Lineage {
         self.full.as_ref().is_some_and(|full| self.broken_at > full.name.index())
     }
 
-    pub(super) fn begin(timeline: TimelineId, parent: Option<Place>, since_ms: u64) -> Lineage {
+    pub(super) fn begin(
+        timeline: TimelineId,
+        parent: Option<TimelinePosition>,
+        since_ms: u64,
+    ) -> Lineage {
         Lineage { timeline: Some(timeline), since_ms, ..Lineage::child_of(parent) }
     }
 
@@ -158,7 +163,7 @@ impl Lineage {
 
     /// Records a full backup, unless another was recorded since the lineage was `before`. If the
     /// chain does not pass through its state, it begins a new chain.
-    pub(super) fn add_full(&mut self, before: &Lineage, folder: &str, full: &Link) {
+    pub(super) fn add_full(&mut self, before: &Lineage, url: &str, full: &Link) {
         if self.timeline != before.timeline || self.full != before.full {
             return;
         }
@@ -169,7 +174,7 @@ impl Lineage {
         }
 
         self.repairs = if self.is_damaged() { self.repairs.saturating_add(1) } else { 0 };
-        folder.clone_into(&mut self.folder);
+        url.clone_into(&mut self.url);
         self.full = Some(full.clone());
         if !is_in_chain {
             self.tip = Some(full.clone());

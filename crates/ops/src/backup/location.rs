@@ -11,24 +11,25 @@ use url::Url;
 use super::BackupError;
 use super::bucket::{Bucket, Directory, Objects, explained};
 
-/// A folder of backups, or one object in such a folder.
+/// A directory of backups, or one object in such a directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Location {
     /// Ends with `/`.
-    folder: Url,
+    directory: Url,
     object: Option<String>,
 }
 
 impl Location {
-    /// Reads the location of a folder: a path, or a URL with the scheme `file`, `s3`, `gs` or `az`.
+    /// Reads the location of a directory: a path, or a URL with the scheme `file`, `s3`, `gs` or
+    /// `az`.
     ///
     /// # Errors
     /// [`BackupError::Setting`].
-    pub fn of_folder(text: &str) -> Result<Location, BackupError> {
+    pub fn of_directory(text: &str) -> Result<Location, BackupError> {
         Location::parse(&format!("{}/", text.trim_end_matches('/')))
     }
 
-    /// As [`Location::of_folder`] if `text` ends with `/`, or names an existing directory.
+    /// As [`Location::of_directory`] if `text` ends with `/`, or names an existing directory.
     /// Otherwise it names an object.
     ///
     /// # Errors
@@ -45,65 +46,65 @@ impl Location {
             "s3" | "gs" | "az" => url.host().is_some(),
             _ => false,
         });
-        let mut folder = url.ok_or_else(|| {
+        let mut directory = url.ok_or_else(|| {
             invalid("write a directory, or s3://BUCKET/PATH/, or the same with gs:// or az://")
         })?;
-        let has_login = !folder.username().is_empty() || folder.password().is_some();
-        if has_login || folder.query().is_some() || folder.fragment().is_some() {
+        let has_login = !directory.username().is_empty() || directory.password().is_some();
+        if has_login || directory.query().is_some() || directory.fragment().is_some() {
             return Err(invalid(
                 "the URL takes no credentials or options; set them as variables, such as \
                  AWS_ACCESS_KEY_ID and AWS_ENDPOINT",
             ));
         }
-        if folder.scheme() != "file" && !cfg!(feature = "cloud") {
+        if directory.scheme() != "file" && !cfg!(feature = "cloud") {
             return Err(invalid(
                 "this build reaches no object store; use a release, or build with --features cloud",
             ));
         }
         let path =
-            Path::from_url_path(folder.path()).map_err(|error| invalid(&error.to_string()))?;
-        let is_directory =
-            folder.scheme() == "file" && folder.to_file_path().is_ok_and(|path| path.is_dir());
-        let is_folder = text.ends_with('/') || is_directory;
-        let object = path.filename().filter(|_| !is_folder).map(str::to_owned);
-        if let Ok(mut segments) = folder.path_segments_mut() {
+            Path::from_url_path(directory.path()).map_err(|error| invalid(&error.to_string()))?;
+        let exists_as_directory = directory.scheme() == "file"
+            && directory.to_file_path().is_ok_and(|path| path.is_dir());
+        let is_directory = text.ends_with('/') || exists_as_directory;
+        let object = path.filename().filter(|_| !is_directory).map(str::to_owned);
+        if let Ok(mut segments) = directory.path_segments_mut() {
             segments.pop_if_empty();
             if object.is_some() {
                 segments.pop();
             }
             segments.push("");
         }
-        Ok(Location { folder, object })
+        Ok(Location { directory, object })
     }
 
-    /// The name of the object, if this is not a whole folder.
+    /// The name of the object, if this is not a whole directory.
     #[must_use]
     pub fn object(&self) -> Option<&str> {
         self.object.as_deref()
     }
 
-    /// The object of this name in the same folder.
+    /// The object of this name in the same directory.
     #[must_use]
     pub fn with_object(&self, name: &str) -> Location {
-        Location { folder: self.folder.clone(), object: Some(name.to_owned()) }
+        Location { directory: self.directory.clone(), object: Some(name.to_owned()) }
     }
 
-    /// The whole folder.
+    /// The whole directory.
     pub(super) fn without_object(&self) -> Location {
-        Location { folder: self.folder.clone(), object: None }
+        Location { directory: self.directory.clone(), object: None }
     }
 
-    /// The folder, if it is on this machine.
-    pub(super) fn directory(&self) -> Option<PathBuf> {
-        (self.folder.scheme() == "file").then(|| self.folder.to_file_path().ok())?
+    /// The directory, if it is on this machine.
+    pub(super) fn local_path(&self) -> Option<PathBuf> {
+        (self.directory.scheme() == "file").then(|| self.directory.to_file_path().ok())?
     }
 
-    /// The folder's objects. Nothing is sent yet.
+    /// The directory's objects. Nothing is sent yet.
     pub(super) fn open(&self) -> std::io::Result<Arc<dyn Bucket>> {
-        let folder = Path::from_url_path(self.folder.path()).expect("`parse` has checked it");
-        Ok(match self.directory() {
+        let directory = Path::from_url_path(self.directory.path()).expect("`parse` has checked it");
+        Ok(match self.local_path() {
             Some(directory) => Arc::new(Directory(directory)),
-            None => Arc::new(Objects::new(bucket(&self.folder).map_err(explained)?, folder)?),
+            None => Arc::new(Objects::new(bucket(&self.directory).map_err(explained)?, directory)?),
         })
     }
 }
@@ -160,6 +161,6 @@ fn bucket(url: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
 
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.folder, self.object().unwrap_or_default())
+        write!(f, "{}{}", self.directory, self.object().unwrap_or_default())
     }
 }

@@ -39,11 +39,11 @@ mod subject;
 mod tests;
 
 pub use bucket::{Bucket, Produce};
-pub use catalog::{Catalog, Span, Timeline};
+pub use catalog::{Catalog, Chain, Timeline};
 pub use encryption::{Cipher, ENCRYPTED_MAGIC, Key};
 pub use lineage::{Lineage, Link, RestoreTest};
 pub use location::Location;
-pub use name::{BackupKind, BackupName, Place, TimelineId};
+pub use name::{BackupKind, BackupName, TimelineId, TimelinePosition};
 pub use plan::{Moment, RestorePlan, revision_limit};
 pub use repository::{Backup, Digest, Repository};
 pub use restore::restore;
@@ -98,23 +98,23 @@ pub enum BackupError {
         /// How to restore that one.
         advice: String,
     },
-    /// The folder has several living timelines, which are described here.
-    #[error("several clusters have written to this folder; name one of {}", .0.join(" and "))]
+    /// The directory has several active timelines, which are described here.
+    #[error("several clusters have written to this directory; name one of {}", .0.join(" and "))]
     Ambiguous(Vec<String>),
-    /// The folder lacks the backup that the cluster has last written to its URL.
+    /// The directory lacks the backup that the cluster has last written to its URL.
     #[error(
-        "this is not the folder that the cluster has been writing to, because its newest backup is \
-         missing; mount the right one on all members, or see 'Verification' in \
+        "this is not the directory that the cluster has been writing to, because its newest \
+         backup is missing; mount the right one on all members, or see 'Verification' in \
          docs/operating/backup.md"
     )]
-    Misplaced,
+    WrongDirectory,
     /// The backup is encrypted, and there is no key.
     #[error("{0} is encrypted; name its key with --backup-key-file")]
     Encrypted(String),
     /// A plain backup was about to be stored among encrypted ones.
     #[error(
-        "the backups in this folder are encrypted, so no plain one is added; name their key with \
-         --backup-key-file, or use another folder"
+        "the backups in this directory are encrypted, so no plain one is added; name their key \
+         with --backup-key-file, or use another directory"
     )]
     WouldBePlain,
 }

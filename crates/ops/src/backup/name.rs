@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 /// The basic format of ISO 8601.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 
-/// The folder that has a folder of incremental backups for each timeline.
+/// The directory that has a directory of incremental backups for each timeline.
 pub(super) const INCREMENTALS: &str = "changes/";
 
 /// Names a *backup timeline*: the backups of one history, from a cluster's bootstrap or restore on.
@@ -31,7 +31,7 @@ pub struct TimelineId {
 
 /// One committed state of a timeline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Place {
+pub struct TimelinePosition {
     /// The timeline.
     pub timeline: TimelineId,
     /// The state's log index, or another number that rises with it.
@@ -57,7 +57,7 @@ pub enum BackupKind {
 #[serde(into = "String", try_from = "String")]
 pub struct BackupName {
     /// `None` for a manual backup of a cluster without a schedule.
-    pub place: Option<Place>,
+    pub position: Option<TimelinePosition>,
     /// What it holds.
     pub kind: BackupKind,
     /// The revision of its state.
@@ -81,17 +81,17 @@ impl TimelineId {
         Some(id).filter(|id| id.to_string() == text)
     }
 
-    /// The folder of its incremental backups.
-    pub(super) fn folder(self) -> String {
+    /// The directory of its incremental backups.
+    pub(super) fn directory(self) -> String {
         format!("{INCREMENTALS}{self}/")
     }
 }
 
-impl Place {
+impl TimelinePosition {
     /// How the names of the incremental backups with this state begin. Their order is that of the
     /// indexes.
     pub(super) fn prefix(self) -> String {
-        format!("{}{:020}", self.timeline.folder(), self.index)
+        format!("{}{:020}", self.timeline.directory(), self.index)
     }
 }
 
@@ -100,28 +100,31 @@ impl BackupName {
     #[must_use]
     pub fn parse(text: &str) -> Option<BackupName> {
         let number = |part: &str, prefix| part.strip_prefix(prefix)?.parse::<u64>().ok();
-        let place = |cluster, random, index| {
-            Some(Place { timeline: TimelineId::parse(&format!("{cluster}-{random}"))?, index })
+        let position = |cluster, random, index| {
+            Some(TimelinePosition {
+                timeline: TimelineId::parse(&format!("{cluster}-{random}"))?,
+                index,
+            })
         };
 
         let stem = text.trim_end_matches(".age").trim_end_matches(".db");
         let parts: Vec<_> = stem.split(['-', '/']).collect();
-        let (taken, revision, tag, place, kind) = match parts[..] {
+        let (taken, revision, tag, position, kind) = match parts[..] {
             [taken, revision, tag, "manual"] => (taken, revision, tag, None, BackupKind::Manual),
             ["changes", cluster, random, index, after, revision, tag, taken] => {
                 let kind = BackupKind::Incremental { after: number(after, "after")? };
-                (taken, revision, tag, Some(place(cluster, random, number(index, "")?)?), kind)
+                (taken, revision, tag, Some(position(cluster, random, number(index, "")?)?), kind)
             }
             [taken, revision, tag, cluster, random, index, ref rest @ ..] => {
                 let kind = if rest.is_empty() { BackupKind::Full } else { BackupKind::Manual };
-                (taken, revision, tag, Some(place(cluster, random, number(index, "i")?)?), kind)
+                (taken, revision, tag, Some(position(cluster, random, number(index, "i")?)?), kind)
             }
             _ => return None,
         };
 
         let taken = NaiveDateTime::parse_from_str(taken, TIME_FORMAT).ok()?;
         let name = BackupName {
-            place,
+            position,
             kind,
             revision: number(revision, "r")?,
             taken_ms: taken.and_utc().timestamp_millis().try_into().ok()?,
@@ -135,13 +138,13 @@ impl BackupName {
     /// Its timeline, if it has one.
     #[must_use]
     pub fn timeline(&self) -> Option<TimelineId> {
-        self.place.map(|place| place.timeline)
+        self.position.map(|position| position.timeline)
     }
 
     /// The index of its state; 0 without a timeline.
     #[must_use]
     pub fn index(&self) -> u64 {
-        self.place.map_or(0, |place| place.index)
+        self.position.map_or(0, |position| position.index)
     }
 
     /// The index of its predecessor, if it is an incremental backup.
@@ -193,12 +196,12 @@ impl fmt::Display for BackupName {
         let BackupName { revision, tag, .. } = self;
         let taken = i64::try_from(self.taken_ms).ok().and_then(DateTime::from_timestamp_millis);
         let taken = taken.unwrap_or_default().format(TIME_FORMAT);
-        match (self.place, self.kind) {
+        match (self.position, self.kind) {
             (None, _) => write!(f, "{taken}-r{revision}-t{tag:016x}-manual.db")?,
-            (Some(place), BackupKind::Incremental { after }) => {
-                write!(f, "{}-after{after}-r{revision}-t{tag:016x}-{taken}", place.prefix())?;
+            (Some(position), BackupKind::Incremental { after }) => {
+                write!(f, "{}-after{after}-r{revision}-t{tag:016x}-{taken}", position.prefix())?;
             }
-            (Some(Place { timeline, index }), kind) => {
+            (Some(TimelinePosition { timeline, index }), kind) => {
                 let mark = if kind == BackupKind::Manual { "-manual" } else { "" };
                 write!(f, "{taken}-r{revision}-t{tag:016x}-{timeline}-i{index}{mark}.db")?;
             }

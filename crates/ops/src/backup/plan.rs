@@ -1,10 +1,10 @@
-//! Chooses what a restore takes, from a listing of the folder.
+//! Chooses what a restore takes, from a listing of the directory.
 
 use std::str::FromStr;
 
 use chrono::DateTime;
 
-use super::{Backup, BackupError, BackupName, Catalog, Repository, Span, Timeline, TimelineId};
+use super::{Backup, BackupError, BackupName, Catalog, Chain, Repository, Timeline, TimelineId};
 
 /// The time from which a restored cluster's revision is counted: 2026-01-01, in Unix milliseconds.
 const REVISION_EPOCH_MS: u64 = 1_767_225_600_000;
@@ -38,7 +38,7 @@ pub struct RestorePlan {
     pub incrementals: Vec<Backup>,
     /// The revision within the last incremental backup after which changes are left out.
     pub stop: Option<u64>,
-    /// The highest revision in the folder, whichever timeline has it.
+    /// The highest revision in the directory, whichever timeline has it.
     pub revision_max: u64,
     /// Whether a cluster has already gone on from the timeline or the moment that was named.
     pub is_repeated: bool,
@@ -103,8 +103,8 @@ impl Target {
         Target { timeline, last, refusal: None, plan: RestorePlan::default() }
     }
 
-    /// Chooses in a repository's folder, or in the timeline that its location names. `None` if the
-    /// folder has no backup at all.
+    /// Chooses in a repository's directory, or in the timeline that its location names. `None` if
+    /// the directory has no backup at all.
     pub(super) fn of(repository: &Repository, moment: Moment) -> Result<Option<Self>, BackupError> {
         let catalog = Catalog::of(repository)?;
         let named = repository.location().object().and_then(TimelineId::parse);
@@ -140,12 +140,12 @@ impl Target {
 
     /// Whether an object with this name would have a state that no usable backup has replaced.
     fn lacks(&self, catalog: &Catalog, name: BackupName) -> bool {
-        match name.place {
+        match name.position {
             None => name.revision > self.last.name.revision,
-            Some(place) if place.timeline == self.timeline.id => {
-                place.index > self.last.name.index()
+            Some(position) if position.timeline == self.timeline.id => {
+                position.index > self.last.name.index()
             }
-            Some(place) => !catalog.is_ended_at(place),
+            Some(position) => !catalog.is_ended_at(position),
         }
     }
 
@@ -157,15 +157,16 @@ impl Target {
     ) -> Result<Option<Target>, BackupError> {
         let location = repository.location();
         let refuse = |problem: String| Err(BackupError::Setting(format!("{location} {problem}")));
-        if let Some(newest) = catalog.loose.last() {
+        if let Some(newest) = catalog.without_timeline.last() {
             if moment != Moment::Newest {
                 return refuse("has only manual backups; name one".to_owned());
             }
-            let timeline = Timeline { backups: catalog.loose.clone(), ..Timeline::default() };
+            let timeline =
+                Timeline { backups: catalog.without_timeline.clone(), ..Timeline::default() };
             return Ok(Some(Target::at(timeline, *newest)));
         }
 
-        // A folder that only looks empty must not start an empty cluster.
+        // A directory that only looks empty must not start an empty cluster.
         if let Some(name) = catalog.foreign.last() {
             return refuse(format!(
                 "has only backups that were not written with this key, such as {name}; check \
@@ -231,8 +232,8 @@ impl Target {
         }
 
         target.plan.is_repeated = match moment {
-            Moment::Newest => !catalog.is_living(chosen),
-            _ => catalog.timelines.iter().any(|child| child.parent() == target.last.name.place),
+            Moment::Newest => !catalog.is_active(chosen),
+            _ => catalog.timelines.iter().any(|child| child.parent() == target.last.name.position),
         };
         Ok(target)
     }
@@ -243,12 +244,12 @@ impl Target {
 
     /// The plan that restores the state of `last`.
     pub(super) fn plan_for(&self, last: Backup) -> Result<RestorePlan, BackupError> {
-        let Span { full, incrementals } = self.timeline.chain(last)?;
+        let Chain { full, incrementals } = self.timeline.chain(last)?;
         Ok(RestorePlan { full: full.name.to_string(), incrementals, ..self.plan.clone() })
     }
 }
 
-/// The timeline that is `named`, or else the only living one. `None` if the folder has none.
+/// The timeline that is `named`, or else the only active one. `None` if the directory has none.
 fn chosen_timeline<'a>(
     repository: &Repository,
     catalog: &'a Catalog,
@@ -262,10 +263,10 @@ fn chosen_timeline<'a>(
     };
     let candidates: Vec<_> = match named {
         Some(id) => catalog.timeline(id).into_iter().collect(),
-        None => catalog.living().collect(),
+        None => catalog.active().collect(),
     };
 
-    match (&candidates[..], catalog.loose.last()) {
+    match (&candidates[..], catalog.without_timeline.last()) {
         ([], _) if named.is_none() && catalog.timelines.is_empty() => Ok(None),
         ([], _) => Err(BackupError::Setting(format!(
             "{location} leads to no timeline; check the key, and see 'jangada snapshot list'"
@@ -285,16 +286,16 @@ fn chosen_timeline<'a>(
 /// The highest revision of any backup that is not foreign.
 fn revision_max(catalog: &Catalog) -> u64 {
     let newest = catalog.timelines.iter().map(Timeline::newest);
-    let names = newest.chain(catalog.loose.last().map(|saved| saved.name));
+    let names = newest.chain(catalog.without_timeline.last().map(|saved| saved.name));
     names.map(|name| name.revision).max().unwrap_or(0)
 }
 
 impl RestorePlan {
-    /// Plans the restore of a repository's location, which names a folder, a timeline in it, or one
-    /// full backup. It reads no backup. `None` if the folder has no backup at all.
+    /// Plans the restore of a repository's location, which names a directory, a timeline in it, or
+    /// one full backup. It reads no backup. `None` if the directory has no backup at all.
     ///
     /// # Errors
-    /// The store fails, several timelines are living, a backup is missing, or none has that moment.
+    /// The store fails, several timelines are active, a backup is missing, or none has that moment.
     pub fn of(repository: &Repository, moment: Moment) -> Result<Option<RestorePlan>, BackupError> {
         if let Some(plan) = RestorePlan::of_object(repository, moment)? {
             return Ok(Some(plan));
@@ -314,11 +315,11 @@ impl RestorePlan {
         let refuse = |problem| Err(BackupError::Setting(format!("{location} {problem}")));
         if moment != Moment::Newest {
             return refuse(
-                "is one backup; for a revision or a time, name a folder, whose URL ends in /",
+                "is one backup; for a revision or a time, name a directory, whose URL ends in /",
             );
         }
         if !repository.bucket.contains(object)? {
-            return refuse("does not exist; the URL of a folder ends in /");
+            return refuse("does not exist; the URL of a directory ends in /");
         }
 
         // The credentials may allow no more than to read this object.
@@ -353,7 +354,8 @@ impl RestorePlan {
     }
 
     /// A first revision for the restored cluster: the [`revision_limit`] of the present time. If
-    /// the folder shows that the clock is or was wrong, it is at least `bump` above all in there.
+    /// the directory shows that the clock is or was wrong, it is at least `bump` above all in
+    /// there.
     #[must_use]
     pub fn fresh_revision(&self, bump: u64, unix_ms: u64) -> u64 {
         let limit = revision_limit(unix_ms);

@@ -1,4 +1,4 @@
-//! Writes and reads the backups in one folder, with their checksums and seals.
+//! Writes and reads the backups in one directory, with their checksums and seals.
 //!
 //! A *seal* is an HMAC-SHA-256 over a backup's name and checksum. Without a key, the secret is
 //! empty, so that the seal only finds damage. A full backup has its seal in its manifest, which
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bucket::{Bucket, Produce, unless_missing};
 use super::encryption::{ENCRYPTED_MAGIC, Key};
-use super::{BackupError, BackupKind, BackupName, Lineage, Link, Location, Place};
+use super::{BackupError, BackupKind, BackupName, Lineage, Link, Location, TimelinePosition};
 
 /// What a manifest's name adds to its backup's. Its content is in the format of `sha256sum`, to
 /// which the further lines are comments.
@@ -77,7 +77,7 @@ pub(super) struct Sent {
 }
 
 impl Repository {
-    /// Prepares access to the folder of `location`, without a request. With a `key`, backups are
+    /// Prepares access to the directory of `location`, without a request. With a `key`, backups are
     /// encrypted and authenticated.
     ///
     /// # Errors
@@ -99,7 +99,7 @@ impl Repository {
     }
 
     /// The same backups, without an object that the location may name.
-    pub(super) fn whole_folder(&self) -> Repository {
+    pub(super) fn whole_directory(&self) -> Repository {
         Repository { location: self.location.without_object(), ..self.clone() }
     }
 
@@ -119,13 +119,13 @@ impl Repository {
     #[must_use]
     pub fn name(
         &self,
-        place: Option<Place>,
+        position: Option<TimelinePosition>,
         kind: BackupKind,
         revision: u64,
         taken_ms: u64,
     ) -> BackupName {
         let is_encrypted = self.encrypts();
-        let name = BackupName { place, kind, revision, taken_ms, is_encrypted, tag: 0 };
+        let name = BackupName { position, kind, revision, taken_ms, is_encrypted, tag: 0 };
         BackupName { tag: self.tags(name).next().expect("a key has a secret"), ..name }
     }
 
@@ -144,8 +144,9 @@ impl Repository {
     /// so it gets its manifest only after it was read back.
     ///
     /// # Errors
-    /// The object exists already, the folder has encrypted backups and there is no key, `produce`
-    /// or the store fails, or the store returns other bytes. No other backup has changed then.
+    /// The object exists already, the directory has encrypted backups and there is no key,
+    /// `produce` or the store fails, or the store returns other bytes. No other backup has changed
+    /// then.
     pub fn save(
         &self,
         name: &str,
@@ -153,8 +154,8 @@ impl Repository {
         produce: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<(), BackupError> {
         if self.bucket.contains(name)? {
-            let place = self.location.with_object(name);
-            return Err(BackupError::Setting(format!("{place} exists; choose another name")));
+            let url = self.location.with_object(name);
+            return Err(BackupError::Setting(format!("{url} exists; choose another name")));
         }
         if !self.encrypts() && self.has_encrypted_backups() {
             return Err(BackupError::WouldBePlain);
@@ -302,10 +303,10 @@ impl Repository {
         Ok(Manifest::parse(name, text))
     }
 
-    /// Fails if the folder has no trace of a `full` backup that it once had.
-    pub(super) fn check_folder(&self, full: BackupName) -> Result<(), BackupError> {
+    /// Fails if the directory has no trace of a `full` backup that it once had.
+    pub(super) fn check_directory(&self, full: BackupName) -> Result<(), BackupError> {
         let has = |ending| self.bucket.contains(&format!("{full}{ending}"));
-        if has("")? || has(MANIFEST_ENDING)? { Ok(()) } else { Err(BackupError::Misplaced) }
+        if has("")? || has(MANIFEST_ENDING)? { Ok(()) } else { Err(BackupError::WrongDirectory) }
     }
 
     /// Deletes a backup. Its manifest goes first, so that half of it never counts.

@@ -13,9 +13,9 @@ use super::{
     Backup, BackupError, BackupName, Catalog, Digest, Moment, Repository, RestorePlan, Timeline,
 };
 
-/// Restores the state at `moment` from a repository's location, which names a folder, a timeline in
-/// it, or one full backup. `attempt` fetches the objects of a plan, and may be called a second time
-/// with another. Returns `None` if the folder has no backup at all.
+/// Restores the state at `moment` from a repository's location, which names a directory, a timeline
+/// in it, or one full backup. `attempt` fetches the objects of a plan, and may be called a second
+/// time with another. Returns `None` if the directory has no backup at all.
 ///
 /// # Errors
 /// Those of [`RestorePlan::of`] and of `attempt`. If the backups are at fault, the error is
@@ -63,7 +63,7 @@ pub(super) fn restore_target<T>(
         search.leave_out(&mut target.timeline, &cause);
         let newest = search.newest_intact(&mut target.timeline)?;
         let has_wanted_state = |Backup { name, .. }: &Backup| {
-            (name.place.is_some() && name.place == wanted.place)
+            (name.position.is_some() && name.position == wanted.position)
                 || moment == Moment::Revision(name.revision)
         };
         let Some(last) = newest.filter(|last| !is_refused && has_wanted_state(last)) else {
@@ -85,7 +85,7 @@ pub(super) fn restore_target<T>(
     }
 }
 
-/// Adds what else the folder offers to the failure of the one backup that an operator has named.
+/// Adds what else the directory offers to the failure of the one backup that an operator has named.
 fn with_alternative(
     repository: &Repository,
     plan: &RestorePlan,
@@ -95,9 +95,11 @@ fn with_alternative(
         return cause;
     }
     let newest = || {
-        let folder = repository.whole_folder();
-        let mut timeline = Catalog::of(&folder).ok()?.timeline(plan.last()?.timeline()?)?.clone();
-        let mut search = Search { repository: &folder, read: BTreeMap::new(), damage: Vec::new() };
+        let directory = repository.whole_directory();
+        let mut timeline =
+            Catalog::of(&directory).ok()?.timeline(plan.last()?.timeline()?)?.clone();
+        let mut search =
+            Search { repository: &directory, read: BTreeMap::new(), damage: Vec::new() };
         search.newest_intact(&mut timeline).ok()?
     };
     match newest() {
@@ -109,9 +111,9 @@ fn with_alternative(
 fn unrestorable(cause: BackupError, newest: Option<BackupName>) -> BackupError {
     const INTRODUCTION: &str = "the newest point that can be restored instead is";
     let advice = match newest {
-        Some(name) if name.place.is_none() => format!("{INTRODUCTION} {name}: name that file"),
+        Some(name) if name.position.is_none() => format!("{INTRODUCTION} {name}: name that file"),
         Some(name) => format!(
-            "{INTRODUCTION} {}: name the folder, and that revision in --to or --restore-to",
+            "{INTRODUCTION} {}: name the directory, and that revision in --to or --restore-to",
             name.moment()
         ),
         None => "no earlier backup of this timeline can be restored".to_owned(),
@@ -141,8 +143,8 @@ impl Search<'_> {
     /// timeline, so that [`Timeline::chain`] then gives that chain.
     fn newest_intact(&mut self, timeline: &mut Timeline) -> Result<Option<Backup>, BackupError> {
         loop {
-            let spans = timeline.spans();
-            let Some(last) = spans.iter().flat_map(super::Span::backups).max() else {
+            let spans = timeline.chains();
+            let Some(last) = spans.iter().flat_map(super::Chain::backups).max() else {
                 return Ok(None);
             };
             match self.first_unusable(timeline, last)? {

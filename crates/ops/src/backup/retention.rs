@@ -28,7 +28,7 @@ impl Retention {
     /// expired backups are still there, because the store has refused to delete them.
     pub(super) fn prune(self, repository: &Repository, lineage: &Lineage) -> io::Result<usize> {
         let Some(newest) = lineage.full.as_ref().map(|full| full.name) else { return Ok(0) };
-        let catalog = Catalog::since(repository, lineage.place_at(0))?;
+        let catalog = Catalog::since(repository, lineage.position_at(0))?;
         let Some(own) = newest.timeline().and_then(|id| catalog.timeline(id)) else { return Ok(0) };
 
         // Names suffice to see that nothing has expired. But only an intact backup displaces one.

@@ -11,8 +11,8 @@ const HOUR_MS: u64 = 3_600_000;
 const OWN: TimelineId = TimelineId { cluster: 0xab, number: 0xc };
 const OTHER: TimelineId = TimelineId { number: 0xd, ..OWN };
 
-/// A folder of backups. The revision of each is ten times its index, and its hour is its index.
-struct Folder {
+/// A directory of backups. The revision of each is ten times its index, and its hour is its index.
+struct Backups {
     directory: tempfile::TempDir,
     repository: Repository,
     /// That of the cluster which writes the backups.
@@ -23,16 +23,16 @@ fn data() -> Produce<'static> {
     Box::new(|out| out.write_all(b"data"))
 }
 
-impl Folder {
-    fn new() -> Folder {
+impl Backups {
+    fn new() -> Backups {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let location = Location::of_folder(&directory.path().to_string_lossy()).expect("a path");
+        let location = Location::of_directory(&directory.path().to_string_lossy()).expect("a path");
         let repository = Repository::open(&location, None).expect("nothing is opened yet");
-        Folder { directory, repository, lineage: Lineage::begin(OWN, None, 0) }
+        Backups { directory, repository, lineage: Lineage::begin(OWN, None, 0) }
     }
 
     fn name(&self, kind: BackupKind, index: u64) -> BackupName {
-        self.repository.name(self.lineage.place_at(index), kind, 10 * index, index * HOUR_MS)
+        self.repository.name(self.lineage.position_at(index), kind, 10 * index, index * HOUR_MS)
     }
 
     fn path(&self, name: impl std::fmt::Display) -> PathBuf {
@@ -115,7 +115,7 @@ impl Folder {
 
 #[test]
 fn a_name_says_which_state_a_backup_has() {
-    let full = BackupName { tag: 0xe, ..Folder::new().name(BackupKind::Full, 25) };
+    let full = BackupName { tag: 0xe, ..Backups::new().name(BackupKind::Full, 25) };
     let manual = BackupName { kind: BackupKind::Manual, is_encrypted: true, ..full };
     let after = |after| BackupName { kind: BackupKind::Incremental { after }, ..full };
     let start = "19700102T010000.000Z-r250-t000000000000000e";
@@ -123,7 +123,7 @@ fn a_name_says_which_state_a_backup_has() {
     for (name, text) in [
         (full, format!("{start}-ab-0000000c-i25.db")),
         (manual, format!("{start}-ab-0000000c-i25-manual.db.age")),
-        (BackupName { place: None, ..manual }, format!("{start}-manual.db.age")),
+        (BackupName { position: None, ..manual }, format!("{start}-manual.db.age")),
         (after(1), format!("changes/ab-0000000c/{incremental}")),
     ] {
         assert_eq!((name.to_string(), BackupName::parse(&text)), (text.clone(), Some(name)));
@@ -135,11 +135,11 @@ fn a_name_says_which_state_a_backup_has() {
 }
 
 #[test]
-fn a_location_is_a_folder_or_an_object_and_holds_no_credentials() {
+fn a_location_is_a_directory_or_an_object_and_holds_no_credentials() {
     let parse = |text| Location::parse(text).map_err(|error| error.to_string());
-    let (folder, file) = (parse("/a b/c/").expect("a path"), parse("/a b/c").expect("a path"));
-    assert_eq!((folder.object(), folder.directory()), (None, Some("/a b/c/".into())));
-    assert_eq!((file.object(), file.directory()), (Some("c"), Some("/a b/".into())));
+    let (directory, file) = (parse("/a b/c/").expect("a path"), parse("/a b/c").expect("a path"));
+    assert_eq!((directory.object(), directory.local_path()), (None, Some("/a b/c/".into())));
+    assert_eq!((file.object(), file.local_path()), (Some("c"), Some("/a b/".into())));
     assert_eq!(parse("file:///a%20b/c"), Ok(file));
     assert!(parse("ftp://host/a").is_err_and(|error| error.contains("s3://BUCKET")));
     let refused = parse("s3://user:hunter2@bucket/a").expect_err("it has a password");
@@ -149,18 +149,18 @@ fn a_location_is_a_folder_or_an_object_and_holds_no_credentials() {
 #[test]
 fn the_newest_backups_and_the_last_of_each_day_stay_also_after_a_clock_was_ahead() {
     let with_clock_ahead = |hours: u64| {
-        let mut folder = Folder::new();
+        let mut backups = Backups::new();
         for index in [1, 2, 25, 26] {
-            folder.verified_full(index);
+            backups.verified_full(index);
         }
-        let place = folder.lineage.place_at(49);
-        folder.put(
-            folder.repository.name(place, BackupKind::Full, 490, (49 + hours) * HOUR_MS),
+        let position = backups.lineage.position_at(49);
+        backups.put(
+            backups.repository.name(position, BackupKind::Full, 490, (49 + hours) * HOUR_MS),
             None,
         );
-        folder.verified_full(50);
-        folder.verified_full(51);
-        folder
+        backups.verified_full(50);
+        backups.verified_full(51);
+        backups
     };
     assert_eq!(with_clock_ahead(0).kept(2, 0), [50, 51]);
     assert_eq!(with_clock_ahead(0).kept(2, 2), [26, 50, 51]);
@@ -169,63 +169,63 @@ fn the_newest_backups_and_the_last_of_each_day_stay_also_after_a_clock_was_ahead
 
 #[test]
 fn retention_keeps_what_a_kept_backup_builds_on_and_all_that_others_have_saved() {
-    let mut folder = Folder::new();
-    folder.full(1);
-    folder.incremental(2);
-    folder.put(folder.name(BackupKind::Full, 3), None);
-    folder.incremental(4);
-    folder.verified_full(5);
-    assert_eq!(folder.kept(2, 0), [1, 2, 3, 4, 5], "a former writer has taken the third");
+    let mut backups = Backups::new();
+    backups.full(1);
+    backups.incremental(2);
+    backups.put(backups.name(BackupKind::Full, 3), None);
+    backups.incremental(4);
+    backups.verified_full(5);
+    assert_eq!(backups.kept(2, 0), [1, 2, 3, 4, 5], "a former writer has taken the third");
 
-    folder.put(folder.name(BackupKind::Manual, 6), None);
-    folder.incremental(7);
-    folder.verified_full(7);
-    assert_eq!(folder.kept(1, 0), [6, 7, 7]);
+    backups.put(backups.name(BackupKind::Manual, 6), None);
+    backups.incremental(7);
+    backups.verified_full(7);
+    assert_eq!(backups.kept(1, 0), [6, 7, 7]);
 
-    folder.lineage = Lineage::begin(OTHER, None, 0);
-    folder.verified_full(8);
-    assert_eq!(folder.kept(1, 0), [6, 7, 7, 8]);
+    backups.lineage = Lineage::begin(OTHER, None, 0);
+    backups.verified_full(8);
+    assert_eq!(backups.kept(1, 0), [6, 7, 7, 8]);
 }
 
 #[test]
 fn backups_that_nobody_has_verified_are_bounded_and_displace_no_verified_chain() {
-    let mut folder = Folder::new();
-    folder.verified_full(1);
-    let full = folder.verified_full(2);
-    let tip = folder.incremental(3);
-    folder.lineage.verify_incrementals(&full, &tip);
+    let mut backups = Backups::new();
+    backups.verified_full(1);
+    let full = backups.verified_full(2);
+    let tip = backups.incremental(3);
+    backups.lineage.verify_incrementals(&full, &tip);
     for index in 4..9 {
-        folder.incremental(index);
-        folder.full(index);
+        backups.incremental(index);
+        backups.full(index);
     }
-    assert_eq!(folder.kept(2, 0), [1, 2, 3, 7, 7, 8, 8]);
+    assert_eq!(backups.kept(2, 0), [1, 2, 3, 7, 7, 8, 8]);
 }
 
 #[test]
 fn foreign_and_emptied_objects_displace_no_backup_and_foreign_ones_stay() {
-    let mut folder = Folder::new();
-    folder.verified_full(2);
-    let emptied = folder.verified_full(3);
-    std::fs::write(folder.path(emptied.name), "").expect("there is space");
+    let mut backups = Backups::new();
+    backups.verified_full(2);
+    let emptied = backups.verified_full(3);
+    std::fs::write(backups.path(emptied.name), "").expect("there is space");
     let foreign =
-        [1, 4, 5].map(|index| BackupName { tag: 0, ..folder.name(BackupKind::Full, index) });
+        [1, 4, 5].map(|index| BackupName { tag: 0, ..backups.name(BackupKind::Full, index) });
     for name in foreign {
-        folder.put(name, None);
+        backups.put(name, None);
     }
-    folder.verified_full(6);
+    backups.verified_full(6);
 
-    assert_eq!(folder.kept(2, 0), [2, 3, 6]);
-    assert_eq!(Catalog::of(&folder.repository).expect("it works").foreign, foreign.into());
-    assert_eq!(folder.restore("newest"), Ok(vec![6]));
+    assert_eq!(backups.kept(2, 0), [2, 3, 6]);
+    assert_eq!(Catalog::of(&backups.repository).expect("it works").foreign, foreign.into());
+    assert_eq!(backups.restore("newest"), Ok(vec![6]));
 
-    folder.put(BackupName { tag: 0, ..folder.name(BackupKind::Full, 7) }, None);
-    folder.assert_refuses("newest", &["i7.db may be a newer backup", "instead is revision 60"]);
-    assert_eq!(folder.restore("60"), Ok(vec![6]));
+    backups.put(BackupName { tag: 0, ..backups.name(BackupKind::Full, 7) }, None);
+    backups.assert_refuses("newest", &["i7.db may be a newer backup", "instead is revision 60"]);
+    assert_eq!(backups.restore("60"), Ok(vec![6]));
 }
 
 #[test]
 fn a_backup_of_several_parts_is_read_back_and_corruption_is_noticed() {
-    let Folder { directory, repository: local, .. } = Folder::new();
+    let Backups { directory, repository: local, .. } = Backups::new();
     let store = Arc::new(object_store::memory::InMemory::new());
     let objects = bucket::Objects::new(store, "a/b".into()).expect("there are threads");
     let content: Vec<u8> = (0..=250).collect::<Vec<_>>().repeat(70_000);
@@ -245,90 +245,90 @@ fn a_backup_of_several_parts_is_read_back_and_corruption_is_noticed() {
 
 #[test]
 fn a_failed_or_unfinished_backup_is_never_the_newest_and_is_deleted() {
-    let mut folder = Folder::new();
-    folder.verified_full(1);
-    let files = |folder: &Folder| folder.directory.path().read_dir().expect("it exists").count();
+    let mut backups = Backups::new();
+    backups.verified_full(1);
+    let files = |backups: &Backups| backups.directory.path().read_dir().expect("it exists").count();
     let fail = |_: &mut dyn Write| Err(io::Error::other("the store cannot be read"));
-    assert!(folder.repository.save("a.db", &Lineage::default(), fail).is_err());
-    assert_eq!(files(&folder), 2);
+    assert!(backups.repository.save("a.db", &Lineage::default(), fail).is_err());
+    assert_eq!(files(&backups), 2);
 
-    let unfinished = folder.name(BackupKind::Full, 3);
+    let unfinished = backups.name(BackupKind::Full, 3);
     for name in [unfinished.to_string(), format!("{unfinished}#1")] {
-        std::fs::write(folder.path(name), "").expect("there is space");
+        std::fs::write(backups.path(name), "").expect("there is space");
     }
-    assert_eq!(folder.restore("newest"), Ok(vec![1]));
-    folder.verified_full(4);
-    assert_eq!((folder.kept(2, 0), files(&folder)), (vec![1, 4], 4));
+    assert_eq!(backups.restore("newest"), Ok(vec![1]));
+    backups.verified_full(4);
+    assert_eq!((backups.kept(2, 0), files(&backups)), (vec![1, 4], 4));
 }
 
 #[test]
 fn a_moment_is_found_along_the_descent_and_never_across_a_missing_backup() {
-    let mut folder = Folder::new();
-    folder.full(1);
-    let [second, _, missing, last] = [2, 3, 4, 5].map(|index| folder.incremental(index));
-    folder.repository.delete(missing.name).expect("it works");
-    folder.lineage = Lineage::begin(OTHER, second.name.place, 0);
-    folder.lineage.ends = Some(last.name.place.into_iter().collect());
-    folder.full(9);
+    let mut backups = Backups::new();
+    backups.full(1);
+    let [second, _, missing, last] = [2, 3, 4, 5].map(|index| backups.incremental(index));
+    backups.repository.delete(missing.name).expect("it works");
+    backups.lineage = Lineage::begin(OTHER, second.name.position, 0);
+    backups.lineage.ends = Some(last.name.position.into_iter().collect());
+    backups.full(9);
 
-    assert_eq!(folder.restore("newest"), Ok(vec![9]));
-    assert_eq!(folder.restore("25"), Ok(vec![1, 2, 3]));
-    assert_eq!(folder.restore("1970-01-01T03:59:00+01:00"), Ok(vec![1, 2]));
+    assert_eq!(backups.restore("newest"), Ok(vec![9]));
+    assert_eq!(backups.restore("25"), Ok(vec![1, 2, 3]));
+    assert_eq!(backups.restore("1970-01-01T03:59:00+01:00"), Ok(vec![1, 2]));
     for moment in ["1970-01-01T04:30:00Z", "50"] {
-        folder.assert_refuses(moment, &["00000000000000000004-*", "instead is revision 30"]);
+        backups.assert_refuses(moment, &["00000000000000000004-*", "instead is revision 30"]);
     }
-    folder.assert_refuses("60", &["no backup has that moment", "instead is revision 30"]);
-    folder.assert_refuses("5", &["no backup has that moment"]);
+    backups.assert_refuses("60", &["no backup has that moment", "instead is revision 30"]);
+    backups.assert_refuses("5", &["no backup has that moment"]);
 
-    folder.lineage = Lineage::begin(OWN, None, 0);
-    folder.full(6);
-    folder.assert_refuses("newest", &["several clusters"]);
+    backups.lineage = Lineage::begin(OWN, None, 0);
+    backups.full(6);
+    backups.assert_refuses("newest", &["several clusters"]);
 }
 
 #[test]
 fn a_restore_gets_around_a_damaged_full_backup_and_else_names_the_newest_intact_point() {
-    let mut folder = Folder::new();
-    folder.full(1);
-    let [_, third] = [2, 3].map(|index| folder.incremental(index));
-    let full = folder.full(3);
-    folder.incremental(4);
-    assert_eq!(folder.restore("newest"), Ok(vec![3, 4]));
+    let mut backups = Backups::new();
+    backups.full(1);
+    let [_, third] = [2, 3].map(|index| backups.incremental(index));
+    let full = backups.full(3);
+    backups.incremental(4);
+    assert_eq!(backups.restore("newest"), Ok(vec![3, 4]));
 
-    folder.damage(&full);
-    assert_eq!(folder.restore("newest"), Ok(vec![1, 2, 3, 4]));
+    backups.damage(&full);
+    assert_eq!(backups.restore("newest"), Ok(vec![1, 2, 3, 4]));
 
-    folder.damage(&third);
-    folder.assert_refuses("newest", &["differs from its checksum", "instead is revision 20"]);
-    assert_eq!(folder.restore("20"), Ok(vec![1, 2]));
+    backups.damage(&third);
+    backups.assert_refuses("newest", &["differs from its checksum", "instead is revision 20"]);
+    assert_eq!(backups.restore("20"), Ok(vec![1, 2]));
 }
 
 #[test]
 fn an_incremental_backup_continues_only_the_state_that_it_was_taken_from() {
-    let mut folder = Folder::new();
-    let full = folder.full(1);
-    let own = folder.incremental(2);
-    folder.incremental(3);
+    let mut backups = Backups::new();
+    let full = backups.full(1);
+    let own = backups.incremental(2);
+    backups.incremental(3);
 
     // Another history has reached the same index and revision, with other values.
-    let place = own.name.place;
-    let twin = folder.repository.name(place, own.name.kind, own.name.revision, 3 * HOUR_MS);
+    let position = own.name.position;
+    let twin = backups.repository.name(position, own.name.kind, own.name.revision, 3 * HOUR_MS);
     let other = Box::new(|out: &mut dyn Write| out.write_all(b"other"));
-    folder.repository.put_incremental(twin, &full, other).expect("there is space");
-    assert_eq!(folder.restore("newest"), Ok(vec![1, 2, 3]));
+    backups.repository.put_incremental(twin, &full, other).expect("there is space");
+    assert_eq!(backups.restore("newest"), Ok(vec![1, 2, 3]));
 
-    folder.repository.delete(own.name).expect("it works");
-    folder.assert_refuses("newest", &["does not continue the backup before it"]);
+    backups.repository.delete(own.name).expect("it works");
+    backups.assert_refuses("newest", &["does not continue the backup before it"]);
 }
 
 #[test]
 fn a_manual_backup_hides_no_revision_and_a_newer_one_of_another_cluster_is_not_passed_over() {
-    let mut folder = Folder::new();
-    folder.full(1);
-    folder.put(folder.name(BackupKind::Manual, 2), None);
-    folder.incremental(3);
-    assert_eq!(folder.restore("15"), Ok(vec![1, 3]));
-    folder.put(folder.repository.name(None, BackupKind::Manual, 99, 0), None);
-    folder.assert_refuses("newest", &["several clusters", "-r99-"]);
+    let mut backups = Backups::new();
+    backups.full(1);
+    backups.put(backups.name(BackupKind::Manual, 2), None);
+    backups.incremental(3);
+    assert_eq!(backups.restore("15"), Ok(vec![1, 3]));
+    backups.put(backups.repository.name(None, BackupKind::Manual, 99, 0), None);
+    backups.assert_refuses("newest", &["several clusters", "-r99-"]);
 }
 
 #[test]
@@ -339,14 +339,14 @@ fn members_agree_on_a_revision_above_all_others_while_the_old_cluster_goes_on() 
 
 #[test]
 fn a_timeline_that_has_lost_its_only_full_backup_does_not_give_way_to_another() {
-    let mut folder = Folder::new();
-    let other = Some(Place { timeline: OTHER, index: 1 });
-    folder.put(folder.repository.name(other, BackupKind::Full, 10, 0), None);
-    let full = folder.full(2);
-    std::fs::remove_file(folder.path(full.name)).expect("it is there");
-    folder.assert_refuses("newest", &["i2.db is missing; bring it back"]);
+    let mut backups = Backups::new();
+    let other = Some(TimelinePosition { timeline: OTHER, index: 1 });
+    backups.put(backups.repository.name(other, BackupKind::Full, 10, 0), None);
+    let full = backups.full(2);
+    std::fs::remove_file(backups.path(full.name)).expect("it is there");
+    backups.assert_refuses("newest", &["i2.db is missing; bring it back"]);
 
-    folder.repository.delete(full.name).expect("it works");
-    folder.incremental(3);
-    folder.assert_refuses("newest", &["several clusters"]);
+    backups.repository.delete(full.name).expect("it works");
+    backups.incremental(3);
+    backups.assert_refuses("newest", &["several clusters"]);
 }

@@ -36,14 +36,14 @@ pub struct BackupFigures {
     pub(crate) is_failing: bool,
     /// How often this member has found a backup to be damaged.
     pub damages: u64,
-    /// The living timelines of other clusters in the folder.
+    /// The active timelines of other clusters in the directory.
     pub other_timelines: usize,
     /// The objects that are named like backups, but were not written with the cluster's key.
     pub foreign_objects: usize,
     /// The expired backups that this member's last pruning could not delete.
     pub expired_objects: usize,
-    /// Whether the folder lacks the cluster's newest full backup.
-    pub is_misplaced: bool,
+    /// Whether the directory lacks the cluster's newest full backup.
+    pub has_wrong_directory: bool,
     /// Whether the newest backups were written with a key that this member lacks.
     pub has_wrong_key: bool,
     /// Whether the newest chain is damaged, and no new one has begun yet.
@@ -144,13 +144,13 @@ impl BackupFigures {
                 f64::from(self.has_wrong_key),
             ),
             (
-                "jangada_backup_wrong_folder",
-                "1 if this member's folder lacks the cluster's newest full backup.",
-                f64::from(self.is_misplaced),
+                "jangada_backup_wrong_directory",
+                "1 if this member's directory lacks the cluster's newest full backup.",
+                f64::from(self.has_wrong_directory),
             ),
             (
                 "jangada_backup_other_lines",
-                "The living backup timelines of other clusters in the folder.",
+                "The active backup timelines of other clusters in the directory.",
                 self.other_timelines as f64,
             ),
             (
@@ -188,7 +188,7 @@ impl BackupStatus {
             verified_revision: figures.verified.map(|(revision, _)| revision),
             test_outcome: figures.restore_test.map(|(outcome, _)| outcome),
             test_age_ms: figures.restore_test.map(|(_, age)| in_ms(age)),
-            is_failing: figures.is_failing || figures.is_misplaced,
+            is_failing: figures.is_failing || figures.has_wrong_directory,
             is_damaged: figures.is_damaged,
             has_wrong_key: figures.has_wrong_key,
             other_timelines: figures.other_timelines,

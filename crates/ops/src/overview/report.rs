@@ -67,7 +67,7 @@ pub(crate) struct BackupReport {
     pub(crate) is_failing: bool,
     pub(crate) is_damaged: bool,
     pub(crate) has_wrong_key: bool,
-    /// The living timelines of other clusters in the folder.
+    /// The active timelines of other clusters in the backup directory.
     pub(crate) other_timelines: usize,
     pub(crate) foreign_objects: usize,
 }

@@ -77,8 +77,8 @@ impl Joining {
         let reason = "with --initial-cluster-state auto, name the members in --initial-cluster";
         refuse(settings, &["discovery-srv", "discovery-endpoints"], reason)?;
         // The folder of the cluster's own backups is a folder, with or without its last slash.
-        let own_backups = location(settings, "backup-url", Location::of_folder)?;
-        let restore_from = match location(settings, "restore-from", Location::of_folder)? {
+        let own_backups = location(settings, "backup-url", Location::of_directory)?;
+        let restore_from = match location(settings, "restore-from", Location::of_directory)? {
             folder if folder == own_backups => folder,
             _ => location(settings, "restore-from", Location::parse)?,
         };
@@ -96,7 +96,11 @@ impl Joining {
             refuse(settings, &["initial-cluster"], "--initial-cluster-file names the members too")?;
         }
         if joining.restore_from.is_none() {
-            refuse(settings, &["restore-to"], "name the folder of the backups in --restore-from")?;
+            refuse(
+                settings,
+                &["restore-to"],
+                "name the directory of the backups in --restore-from",
+            )?;
             refuse(settings, &["restore-standby"], "name the source's snapshot in --restore-from")?;
         }
         if joining.restore_from.as_ref().and_then(Location::object).is_none() {
@@ -120,7 +124,7 @@ impl Joining {
 /// The schedule of backups; `None` if there is to be none.
 pub(super) fn backup(settings: &Settings) -> Result<Option<BackupSettings>, ConfigError> {
     const INCREMENTAL_INTERVAL: &str = "backup-continuous-interval";
-    let Some(location) = location(settings, "backup-url", Location::of_folder)? else {
+    let Some(location) = location(settings, "backup-url", Location::of_directory)? else {
         // An operator who has set these counts on backups.
         let reason = "there are no backups without --backup-url";
         refuse(settings, &["backup-interval", "backup-keep", "backup-keep-daily"], reason)?;

@@ -330,7 +330,7 @@ impl Config {
             Ok(false) => "there is no backup".to_owned(),
             Err(error) => error.to_string(),
         };
-        let advice = "--restore-from must name a backup or its folder";
+        let advice = "--restore-from must name a backup or its directory";
         Err(BackupError::Setting(format!("{location}: {problem}; {advice}")))
     }
 }
@@ -517,7 +517,7 @@ fn backup(properties: &mut Properties) -> Result<Option<BackupSettings>, ConfigE
         daily: properties.parsed("jangada.backup.keepDaily")?.unwrap_or(7),
     };
     let location =
-        properties.text("jangada.backup.url").map(|text| Location::of_folder(&text)).transpose();
+        properties.text("jangada.backup.url").map(|text| Location::of_directory(&text)).transpose();
     let location = location.map_err(|error| invalid("jangada.backup.url", error))?;
     Ok(location.map(|location| BackupSettings {
         location,

@@ -305,7 +305,7 @@ pub(crate) fn restored(input: &mut dyn Read, plan: &RestorePlan) -> io::Result<F
     tree.add_built_in_nodes();
     quota::restart_all(&mut tree);
     // Skips at least 2^32 zxids, which the lost cluster may have used after the backup.
-    let (base, parent) = (((zxid >> 32) + 2) << 32, plan.last().and_then(|name| name.place));
+    let (base, parent) = (((zxid >> 32) + 2) << 32, plan.last().and_then(|name| name.position));
     Ok(FirstTree { tree, sessions: Default::default(), base, parent })
 }
 

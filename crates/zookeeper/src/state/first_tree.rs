@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::iter;
 
 use bytes::{BufMut, BytesMut};
-use jangada_ops::backup::{Lineage, Place};
+use jangada_ops::backup::{Lineage, TimelinePosition};
 
 use super::{Command, Effects, Moment, Origin, Outcome, Part, Password, Phase, Session, State};
 use crate::ensemble::Ensemble;
@@ -29,7 +29,7 @@ pub struct FirstTree {
     /// The base of the new cluster's zxids, which is above every zxid in the tree.
     pub(crate) base: i64,
     /// The backup that it comes from, if that belongs to a backup timeline.
-    pub(crate) parent: Option<Place>,
+    pub(crate) parent: Option<TimelinePosition>,
 }
 
 impl FirstTree {

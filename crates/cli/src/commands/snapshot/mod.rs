@@ -253,7 +253,7 @@ pub(crate) fn check_kind(path: &Path) -> Result<(), Failure> {
     let _ = File::open(path).and_then(|mut file| file.read_exact(&mut start));
     let problem = match &start {
         _ if path.is_dir() => {
-            "is a directory; name a file that 'snapshot save' has written, or end a folder in /"
+            "is a directory; name a file that 'snapshot save' has written, or end the path in /"
         }
         [0x1f, 0x8b, ..] => "is compressed; unpack it with gunzip first",
         b"age-" => "is encrypted; name its key with --backup-key-file",

@@ -7,8 +7,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use jangada_ops::backup::{
-    self, Backup, BackupError, BackupKind, Catalog, Key, Location, Moment, Repository, RestorePlan,
-    Span, Timeline, TimelineId,
+    self, Backup, BackupError, BackupKind, Catalog, Chain, Key, Location, Moment, Repository,
+    RestorePlan, Timeline, TimelineId,
 };
 use jangada_ops::timestamp;
 use serde_json::json;
@@ -28,11 +28,11 @@ impl From<BackupError> for Failure {
     }
 }
 
-/// The repository of `place`; `None` if that is a plain file without a key.
-pub(super) fn repository_of(place: &Path, key: &BackupKey) -> Result<Option<Repository>, Failure> {
-    let text = place.to_string_lossy();
+/// The repository of `path`; `None` if that is a plain file without a key.
+pub(super) fn repository_of(path: &Path, key: &BackupKey) -> Result<Option<Repository>, Failure> {
+    let text = path.to_string_lossy();
     let is_timeline =
-        !place.exists() && text.rsplit('/').next().and_then(TimelineId::parse).is_some();
+        !path.exists() && text.rsplit('/').next().and_then(TimelineId::parse).is_some();
     if !text.contains("://")
         && !text.ends_with('/')
         && !is_timeline
@@ -52,20 +52,21 @@ pub(super) fn repository_of(place: &Path, key: &BackupKey) -> Result<Option<Repo
 /// A snapshot file. A temporary one is deleted on drop.
 pub(super) struct Fetched {
     pub(super) path: PathBuf,
-    /// How it was chosen, if it is from a folder.
+    /// How it was chosen, if it is from a directory.
     pub(super) plan: RestorePlan,
-    _folder: Option<TempDir>,
+    _directory: Option<TempDir>,
 }
 
 fn temporary() -> Result<Fetched, Failure> {
-    let folder = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir();
-    let folder = folder.map_err(|error| {
+    let directory =
+        tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir();
+    let directory = directory.map_err(|error| {
         Failure::Failed(format!("{error}; set TMPDIR to a directory with room for the snapshot"))
     })?;
     Ok(Fetched {
-        path: folder.path().join("snapshot.db"),
+        path: directory.path().join("snapshot.db"),
         plan: RestorePlan::default(),
-        _folder: Some(folder),
+        _directory: Some(directory),
     })
 }
 
@@ -78,7 +79,7 @@ pub(super) fn save(
     let (saved, revision) = save_within(options, &file.path, None)?.expect("it is no pipe");
     let status = jangada_server::etcd_file::status(&file.path)?;
     let name = repository.name(
-        status.lineage.place_at(status.index),
+        status.lineage.position_at(status.index),
         BackupKind::Manual,
         revision.max(status.compacted).max(1).unsigned_abs(),
         timestamp::unix_ms(),
@@ -89,13 +90,19 @@ pub(super) fn save(
     Ok((saved, revision, repository.location().with_object(&name).to_string()))
 }
 
-/// The snapshot at `place` as a plain file. Of a folder, it takes the state at `moment`.
-pub(super) fn fetch(place: &Path, moment: Moment, key: &RestoreKey) -> Result<Fetched, Failure> {
-    let Some(repository) = repository_of(place, &key.key)? else {
+/// The snapshot at `path` as a plain file. Of a directory, it takes the state at `moment`.
+pub(super) fn fetch(path: &Path, moment: Moment, key: &RestoreKey) -> Result<Fetched, Failure> {
+    let Some(repository) = repository_of(path, &key.key)? else {
         if moment != Moment::Newest {
-            return Err(Failure::Usage("--to needs a folder of backups, which ends in /".into()));
+            return Err(Failure::Usage(
+                "--to needs a directory of backups, which ends in /".into(),
+            ));
         }
-        return Ok(Fetched { path: place.to_owned(), plan: RestorePlan::default(), _folder: None });
+        return Ok(Fetched {
+            path: path.to_owned(),
+            plan: RestorePlan::default(),
+            _directory: None,
+        });
     };
     let repository = repository.allow_unauthenticated(key.allow_unauthenticated_backup);
     let (location, file) = (repository.location(), temporary()?);
@@ -118,19 +125,19 @@ pub(super) fn fetch(place: &Path, moment: Moment, key: &RestoreKey) -> Result<Fe
 
 /// A row of `snapshot list`.
 struct Listed<'a> {
-    span: Span,
+    span: Chain,
     timeline: Option<&'a Timeline>,
     state: &'static str,
 }
 
-/// Prints the full backups in a folder with their spans, oldest first. Tells of what would stop a
-/// restore.
+/// Prints the full backups in a directory with their spans, oldest first. Tells of what would stop
+/// a restore.
 pub(super) fn list(
     options: &arguments::Client,
-    folder: &str,
+    directory: &str,
     key: &BackupKey,
 ) -> Result<(), Failure> {
-    let location = Location::of_folder(folder)?;
+    let location = Location::of_directory(directory)?;
     let key = key.backup_key_file.as_deref().map(Key::read).transpose()?;
     let catalog = Catalog::of(&Repository::open(&location, key)?).map_err(BackupError::from)?;
 
@@ -153,25 +160,25 @@ pub(super) fn list(
     for name in &catalog.foreign {
         tell!("Warning: {name} is foreign: it was written with another key, or by another program");
     }
-    let living: Vec<_> =
-        catalog.living().map(|living| format!("{location}{}", living.id)).collect();
-    if living.len() > 1 {
-        tell!("Warning: a restore will wait, because {}", BackupError::Ambiguous(living));
+    let active: Vec<_> =
+        catalog.active().map(|active| format!("{location}{}", active.id)).collect();
+    if active.len() > 1 {
+        tell!("Warning: a restore will wait, because {}", BackupError::Ambiguous(active));
     }
     Ok(())
 }
 
 fn rows_of(catalog: &Catalog) -> Vec<Listed<'_>> {
     let alone = |full: &Backup, state| Listed {
-        span: Span { full: *full, incrementals: Vec::new() },
+        span: Chain { full: *full, incrementals: Vec::new() },
         timeline: None,
         state,
     };
     let mut rows: Vec<_> =
-        catalog.loose.iter().map(|full| alone(full, "without a timeline")).collect();
+        catalog.without_timeline.iter().map(|full| alone(full, "without a timeline")).collect();
     for timeline in &catalog.timelines {
-        let state = if catalog.is_living(timeline) { "living" } else { "ended" };
-        let spans = timeline.spans().into_iter();
+        let state = if catalog.is_active(timeline) { "active" } else { "ended" };
+        let spans = timeline.chains().into_iter();
         rows.extend(spans.map(|span| Listed { span, timeline: Some(timeline), state }));
     }
     let unfinished = catalog.leftovers.iter().filter(|(object, of)| *object == of.name.to_string());
@@ -181,14 +188,14 @@ fn rows_of(catalog: &Catalog) -> Vec<Listed<'_>> {
 
 impl Listed<'_> {
     fn cells(&self) -> Vec<String> {
-        let Span { full: Backup { name, bytes }, incrementals } = &self.span;
+        let Chain { full: Backup { name, bytes }, incrementals } = &self.span;
         let end = incrementals.last().map(|last| format!(" to {}", last.name.moment()));
         let span = name.moment() + &end.unwrap_or_default();
         vec![name.to_string(), output::bytes_text(*bytes), self.state.to_owned(), span]
     }
 
     fn json(&self, location: &Location) -> serde_json::Value {
-        let Span { full: full @ Backup { name, bytes }, incrementals } = &self.span;
+        let Chain { full: full @ Backup { name, bytes }, incrementals } = &self.span;
         let last = incrementals.last().unwrap_or(full).name;
         let parent = self.timeline.and_then(Timeline::parent);
         let parent = parent

@@ -1,6 +1,6 @@
 //! Hands out the duties of writer and verifier, and reports the state of the backups.
 //!
-//! A member claims a vacant duty if it can use the folder, and gives it up after failures. The
+//! A member claims a vacant duty if it can use the directory, and gives it up after failures. The
 //! leader takes a duty away from a member that it has lost. The leader also has the first claim to
 //! be the writer, because it is the one member that is sure to have the newest state.
 //!
@@ -23,7 +23,7 @@ const FAILURES_MAX: u32 = 2;
 const FOLLOWER_DELAY: Duration = Duration::from_secs(3);
 
 /// For how long a member that would have to begin a new chain, with another key or in another
-/// folder, leaves it to those that can continue the present one.
+/// directory, leaves it to those that can continue the present one.
 const NEW_CHAIN_DELAY: Duration = Duration::from_secs(15);
 
 /// For how long a member does not claim a duty that it has given up. Followers get their turn.

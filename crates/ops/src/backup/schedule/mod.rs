@@ -1,8 +1,9 @@
 //! One member's part in taking, verifying and pruning backups.
 //!
-//! A member that only believes what it has written learns of a wrong key or a private folder in the
-//! disaster. So there are two *duties*. The *writer* takes and prunes backups, and the *verifier*,
-//! another member, reads them. The members talk only through the replicated [`Lineage`]:
+//! A member that only believes what it has written learns of a wrong key or a private directory in
+//! the disaster. So there are two *duties*. The *writer* takes and prunes backups, and the
+//! *verifier*, another member, reads them. The members talk only through the replicated
+//! [`Lineage`]:
 //!
 //! ```text
 //! m1, the writer     uploads the changes after the tip, and records the new tip
@@ -13,7 +14,7 @@
 //! | part | runs on | does |
 //! |---|---|---|
 //! | `duties` | all members | hands out the duties, and reports |
-//! | `survey` | all members | compares the folder with the lineage |
+//! | `survey` | all members | compares the directory with the lineage |
 //! | `writer` | the writer | takes and prunes backups |
 //! | `verifier` | the verifier | reads new backups, and tests a restore |
 //!
@@ -55,7 +56,7 @@ const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// Where backups go, how often, and which of them stay.
 #[derive(Clone, Debug)]
 pub struct BackupSettings {
-    /// Their folder.
+    /// Their directory.
     pub location: Location,
     /// The time from the beginning of one full backup to that of the next.
     pub interval: Duration,
@@ -194,7 +195,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         let until = self.runtime.now() + pause + RETRY_PAUSE.1;
         self.failing_until.set(until.max(self.failing_until.get()));
 
-        // Another folder may be there when the store answers again.
+        // Another directory may be there when the store answers again.
         self.surveys.forget();
     }
 

@@ -1,8 +1,8 @@
-//! Compares the folder with what the cluster remembers.
+//! Compares the directory with what the cluster remembers.
 //!
-//! Each member lists the folder once a minute, and after each full backup. So wrong credentials and
-//! missing mounts show before the member has a duty. A writer uploads nothing before a survey has
-//! shown that the folder holds its own history.
+//! Each member lists the directory once a minute, and after each full backup. So wrong credentials
+//! and missing mounts show before the member has a duty. A writer uploads nothing before a survey
+//! has shown that the directory holds its own history.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::backup::{
 };
 use crate::runtime::Runtime;
 
-/// How often a member lists the folder while nothing else calls for it.
+/// How often a member lists the directory while nothing else calls for it.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A member whose listing takes this long gives up its duties. A share that hangs reports no error.
@@ -41,9 +41,9 @@ pub(super) struct Surveys {
     /// The scope and the time of the last survey, unless anything has failed since.
     last: Cell<Option<(Scope, Duration)>>,
     listing_since: Cell<Option<Duration>>,
-    /// Whether the folder lacked the cluster's newest full backup.
+    /// Whether the directory lacked the cluster's newest full backup.
     pub(super) lacks_full: Cell<bool>,
-    /// The newest full backup of the timeline in the folder, by which that can be recognised.
+    /// The newest full backup of the timeline in the directory, by which that can be recognised.
     pub(super) landmark: Cell<Option<BackupName>>,
     /// A full backup is due until there is one with at least this index.
     pub(super) full_index_min: Cell<u64>,
@@ -92,14 +92,14 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             return Ok(Step::Idle);
         }
 
-        let start = lineage.place_at(index_of(lineage.full.as_ref()).unwrap_or(0));
+        let start = lineage.position_at(index_of(lineage.full.as_ref()).unwrap_or(0));
         self.surveys.listing_since.set(Some(self.runtime.now()));
         let listed = self.blocking(move |repository| Catalog::since(repository, start)).await;
         self.surveys.listing_since.set(None);
         let catalog = listed?;
 
         self.report_strangers(&catalog, &lineage);
-        self.check_folder(&catalog, &lineage)?;
+        self.check_directory(&catalog, &lineage)?;
         if self.holds(lineage.writer) && self.reconcile(&catalog, &lineage).await? == Step::Idle {
             return Ok(Step::Idle);
         }
@@ -111,7 +111,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     fn report_strangers(&self, catalog: &Catalog, lineage: &Lineage) {
         let location = &self.settings.location;
         let has_own = lineage.timeline.is_some_and(|id| catalog.timeline(id).is_some());
-        let others = catalog.living().filter(|other| has_own && Some(other.id) != lineage.timeline);
+        let others = catalog.active().filter(|other| has_own && Some(other.id) != lineage.timeline);
         let others: Vec<_> = others.map(|other| other.id.to_string()).collect();
         // With a wrong key all objects look foreign, and that has a report of its own.
         let foreign = if self.has_key(lineage) { catalog.foreign.len() } else { 0 };
@@ -126,8 +126,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
                 %location,
                 own = lineage.timeline.map(|id| id.to_string()),
                 others = others.join(", "),
-                "another cluster has backups in this folder, so a restore will wait until it is \
-                 told which to take; give that cluster a folder of its own, and move its backups"
+                "another cluster has backups in this directory, so a restore will wait until it is \
+                 told which to take; give that cluster a directory of its own, and move its backups"
             );
         }
         if foreign > before.foreign_objects {
@@ -141,22 +141,22 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         }
     }
 
-    /// Fails if this member must not write to the folder. Under another URL than the last writer's,
-    /// it may begin a new chain, because that is how an operator moves the backups.
-    fn check_folder(&self, catalog: &Catalog, lineage: &Lineage) -> Result<(), BackupError> {
+    /// Fails if this member must not write to the directory. Under another URL than the last
+    /// writer's, it may begin a new chain, because that is how an operator moves the backups.
+    fn check_directory(&self, catalog: &Catalog, lineage: &Lineage) -> Result<(), BackupError> {
         let lacks_full = !has_newest_full(catalog, lineage);
         self.surveys.lacks_full.set(lacks_full);
-        self.status.update(|figures| figures.is_misplaced = lacks_full);
+        self.status.update(|figures| figures.has_wrong_directory = lacks_full);
 
-        if lacks_full && lineage.folder == self.settings.location.to_string() {
-            return Err(BackupError::Misplaced);
+        if lacks_full && lineage.url == self.settings.location.to_string() {
+            return Err(BackupError::WrongDirectory);
         }
         let is_encrypted = lineage.full.as_ref().is_some_and(|full| full.name.is_encrypted);
         if !lacks_full && is_encrypted && !self.repository.encrypts() {
             return Err(BackupError::WouldBePlain);
         }
 
-        // Only an accepted folder gives a landmark, since an upload may be about to begin.
+        // Only an accepted directory gives a landmark, since an upload may be about to begin.
         let own = lineage.timeline.and_then(|id| catalog.timeline(id));
         let newest = own.and_then(|own| own.fulls().next()).map(|full| full.name);
         let recorded = lineage.full.as_ref().map(|full| full.name);
@@ -199,7 +199,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         let mut index_min = manual.map_or(0, |manual| manual.name.index());
 
         // A cluster that finds its timeline ended shows that it lives by a newer backup.
-        if !catalog.is_living(own) {
+        if !catalog.is_active(own) {
             index_min = own.newest().index() + 1;
             let command = self.subject.lineage_command(self.subject.lineage(), lineage.encode());
             if self.subject.index() < index_min && self.member.commit(command).await.is_err() {
@@ -210,9 +210,9 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         Ok(Step::Done)
     }
 
-    /// A restored cluster succeeds all that it finds in the folder from which it comes.
+    /// A restored cluster succeeds all that it finds in the directory from which it comes.
     async fn end_earlier_timelines(&self, catalog: &Catalog, listed: &Lineage) {
-        let mut ends = catalog.last_places();
+        let mut ends = catalog.last_positions();
         let is_heir = listed
             .parent
             .is_some_and(|parent| ends.iter().any(|end| end.timeline == parent.timeline));
@@ -252,8 +252,9 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     }
 }
 
-/// Whether the folder has the cluster's newest full backup, or an authentic one with a later state.
-/// The tip also proves that it is the right folder, and a missing full backup is then damage.
+/// Whether the directory has the cluster's newest full backup, or an authentic one with a later
+/// state. The tip also proves that it is the right directory, and a missing full backup is then
+/// damage.
 pub(super) fn has_newest_full(catalog: &Catalog, lineage: &Lineage) -> bool {
     let Some(recorded) = &lineage.full else { return true };
     let own = lineage.timeline.and_then(|id| catalog.timeline(id));

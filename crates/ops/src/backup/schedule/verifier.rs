@@ -40,7 +40,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
 
         let (landmark, links) = (full.name, (base.clone(), tip.clone()));
         let read = move |repository: &Repository| {
-            unless_misplaced(
+            unless_wrong_directory(
                 repository,
                 landmark,
                 read_incrementals(repository, &links.0, links.1)?,
@@ -79,7 +79,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             let name = link.name.to_string();
             let digest = repository.get_full(&name, &mut io::sink());
             let checked = digest.and_then(|digest| check_checksum(&name, digest == link.digest));
-            unless_misplaced(repository, link.name, damage_of(link.name, checked)?)
+            unless_wrong_directory(repository, link.name, damage_of(link.name, checked)?)
         };
         match self.blocking(read).await? {
             None => self.update(|lineage| lineage.verify_full(full)).await,
@@ -112,7 +112,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             Err(_) if self.lineage().full.as_ref() != Some(full) => return Ok(()),
             Err(error) if error.is_damage() => {
                 let landmark = full.name;
-                self.blocking(move |repository| repository.check_folder(landmark)).await?;
+                self.blocking(move |repository| repository.check_directory(landmark)).await?;
                 self.note_damage(&error);
                 TestOutcome::Failed
             }
@@ -131,9 +131,9 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         Ok(())
     }
 
-    /// Restores the state of `last` as a real restore would: from a listing of the folder.
+    /// Restores the state of `last` as a real restore would: from a listing of the directory.
     async fn restore(&self, full: &Link, last: &Link) -> Result<TestOutcome, BackupError> {
-        let start = full.name.place;
+        let start = full.name.position;
         let catalog = self.blocking(move |repository| Catalog::since(repository, start)).await?;
         let own = full.name.timeline().and_then(|id| catalog.timeline(id));
         let best = own.and_then(|own| own.at(last.name.index()).next());
@@ -199,10 +199,10 @@ fn damage_of(
 }
 
 /// Objects are also missing if this member's share was unmounted, which is no damage.
-fn unless_misplaced(
+fn unless_wrong_directory(
     repository: &Repository,
     full: BackupName,
     damage: Option<Damage>,
 ) -> Result<Option<Damage>, BackupError> {
-    damage.map(|damage| repository.check_folder(full).map(|()| damage)).transpose()
+    damage.map(|damage| repository.check_directory(full).map(|()| damage)).transpose()
 }

@@ -103,12 +103,12 @@ enum Extension<S: State> {
     Uploaded(Link, Arc<S::Summary>),
     /// The tip has the same content.
     Needless,
-    /// The folder lacks the tip.
+    /// The directory lacks the tip.
     Impossible,
 }
 
 impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
-    /// The lineage, if this member is its writer and has surveyed the folder.
+    /// The lineage, if this member is its writer and has surveyed the directory.
     fn as_writer(&self) -> Option<Rc<Lineage>> {
         let lineage = self.lineage();
         let is_writer = self.holds(lineage.writer) && self.may_remain_writer(&lineage);
@@ -132,8 +132,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     }
 
     fn name_of(&self, captured: &Captured<S::State>, kind: BackupKind) -> BackupName {
-        let place = captured.lineage.place_at(captured.state.index());
-        self.repository.name(place, kind, captured.state.revision(), captured.taken_ms)
+        let position = captured.lineage.position_at(captured.state.index());
+        self.repository.name(position, kind, captured.state.revision(), captured.taken_ms)
     }
 
     pub(super) async fn take_incremental_if_due(&self) -> StepResult {
@@ -180,7 +180,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             if !is_for_full && !state.has_changed_since(earlier) {
                 return Ok(Extension::Needless);
             }
-            // This shows at once if another folder has taken this one's place.
+            // This shows at once if another directory has taken this one's place.
             if !repository.bucket.contains(&tip.name.to_string())? {
                 return Ok(Extension::Impossible);
             }
@@ -261,12 +261,14 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         let landmark = self.surveys.landmark.get();
         self.blocking(move |repository| {
             // A share may be unmounted at any time, and the directory beneath must get no backup.
-            let check_folder = || landmark.map_or(Ok(()), |full| repository.check_folder(full));
-            check_folder()?;
+            let check_directory =
+                || landmark.map_or(Ok(()), |full| repository.check_directory(full));
+            check_directory()?;
             let write = Box::new(|out: &mut dyn io::Write| state.write(out));
             let (bytes, digest) =
-                repository
-                    .put_full(&name.to_string(), (&lineage, digest), write, |_| check_folder())?;
+                repository.put_full(&name.to_string(), (&lineage, digest), write, |_| {
+                    check_directory()
+                })?;
             Ok(Link { name, bytes, digest })
         })
         .await
@@ -277,13 +279,13 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         let (url, took) =
             (location.with_object(&full.name.to_string()), self.runtime.now() - as_of);
         tracing::info!(location = %url, bytes = full.bytes, ?took, "took a backup");
-        let folder = location.to_string();
+        let directory = location.to_string();
         if before.full.is_some() && self.surveys.lacks_full.get() {
-            tracing::warn!(%location, old = before.folder, "backups now go to another folder");
+            tracing::warn!(%location, old = before.url, "backups now go to another directory");
         }
 
         self.writing.note_success();
-        self.update(|lineage| lineage.add_full(before, &folder, full)).await;
+        self.update(|lineage| lineage.add_full(before, &directory, full)).await;
         self.uploads.note(full.name.index(), as_of);
     }
 
@@ -307,8 +309,9 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         Ok(Step::Done)
     }
 
-    /// Uploads the changes that this member has and the folder lacks, within ten seconds. Call it
-    /// at an orderly stop, in place of [`Schedule::run`], once no client gets a further response.
+    /// Uploads the changes that this member has and the directory lacks, within ten seconds. Call
+    /// it at an orderly stop, in place of [`Schedule::run`], once no client gets a further
+    /// response.
     ///
     /// All members may be stopping at once, so this needs no quorum and no duty. Each has applied
     /// every write that it has acknowledged, so their uploads together lose none.
@@ -344,7 +347,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     }
 }
 
-/// Uploads the changes from the lineage's tip to `state`, unless the folder has that state already.
+/// Uploads the changes from the lineage's tip to `state`, unless the directory has that state
+/// already.
 fn upload_unrecorded<S: State>(
     repository: &Repository,
     lineage: &Lineage,
@@ -352,9 +356,10 @@ fn upload_unrecorded<S: State>(
     taken_ms: u64,
 ) -> Result<Option<BackupName>, BackupError> {
     let Some(tip) = &lineage.tip else { return Ok(None) };
-    let catalog = Catalog::since(repository, tip.name.place)?;
+    let catalog = Catalog::since(repository, tip.name.position)?;
     let own = lineage.timeline.and_then(|id| catalog.timeline(id));
-    let own = own.filter(|_| has_newest_full(&catalog, lineage)).ok_or(BackupError::Misplaced)?;
+    let own =
+        own.filter(|_| has_newest_full(&catalog, lineage)).ok_or(BackupError::WrongDirectory)?;
     if own.newest().index() >= state.index() {
         return Ok(None);
     }
@@ -363,7 +368,8 @@ fn upload_unrecorded<S: State>(
     }
 
     let kind = BackupKind::Incremental { after: tip.name.index() };
-    let name = repository.name(lineage.place_at(state.index()), kind, state.revision(), taken_ms);
+    let name =
+        repository.name(lineage.position_at(state.index()), kind, state.revision(), taken_ms);
     let write = |out: &mut dyn io::Write| state.write_changes((tip.name.revision, None), out);
     repository.put_incremental(name, tip, Box::new(write))?;
     Ok(Some(name))

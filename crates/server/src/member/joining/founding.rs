@@ -110,8 +110,8 @@ fn download(
 ) -> Result<PathBuf, BackupError> {
     if plan.is_repeated {
         let problem = "a cluster was restored from this timeline or moment before, and has newer \
-                       backups; to take those, name only the folder, without --restore-to; to give \
-                       them up, move them away";
+                       backups; to take those, name only the directory, without --restore-to; to \
+                       give them up, move them away";
         return Err(BackupError::Setting(problem.to_owned()));
     }
     plan.notes().for_each(|note| tracing::warn!("{note}"));
