@@ -42,7 +42,7 @@ pub struct Recovered {
     /// [`crate::Wal::end_recovering`].
     pub recovering: bool,
     /// The highest index at which the log has ended when the member ended a recovery; 0 if it never
-    /// has. The member may have applied the entries up to there in a life that it has forgotten.
+    /// has. The member may have applied the entries up to there before it lost them.
     pub recovered_at: Index,
     /// The findings of the recovery.
     pub report: Report,
@@ -96,6 +96,8 @@ impl std::fmt::Display for Report {
         if *self == Report::default() {
             return write!(f, "the log is clean");
         }
+
+        // `join` is the separator before the next finding.
         let mut join = "";
         if let Some(lsn) = self.torn {
             write!(f, "torn write truncated at {lsn}")?;
@@ -192,19 +194,24 @@ pub(crate) const SEGMENT_BYTES_MIN: u64 = 4 * SECTOR as u64;
 /// File names that only an etcd data directory has.
 const FOREIGN: [&str; 3] = ["member", "snap", "wal"];
 
-/// Fails if the directory belongs to another program.
+/// The numbers of the segments among the file `names`. Fails if there are none and the directory
+/// belongs to etcd, because it would otherwise pass for one without a log.
 pub(crate) fn segment_numbers(names: &[String]) -> Result<BTreeSet<u64>, OpenError> {
-    let mut numbers: BTreeSet<u64> = BTreeSet::new();
-    numbers.extend(names.iter().filter_map(|name| segment_number(name)));
-    // etcd names its segments by hexadecimal numbers.
-    let is_etcds = |name: &str| {
-        name.ends_with(".wal") && name.starts_with(|first: char| first.is_ascii_hexdigit())
-    };
-    let is_foreign = |name: &&String| FOREIGN.contains(&name.as_str()) || is_etcds(name);
-    match names.iter().find(is_foreign) {
-        Some(name) if numbers.is_empty() => Err(OpenError::Foreign { name: name.clone() }),
-        _ => Ok(numbers),
+    let numbers: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
+    if numbers.is_empty()
+        && let Some(name) = names.iter().find(|name| is_of_etcd(name))
+    {
+        return Err(OpenError::Foreign { name: name.clone() });
     }
+    Ok(numbers)
+}
+
+/// Whether `name` is that of a directory or a log segment of etcd.
+fn is_of_etcd(name: &str) -> bool {
+    // etcd names its segments by hexadecimal numbers.
+    let is_segment =
+        name.ends_with(".wal") && name.starts_with(|first: char| first.is_ascii_hexdigit());
+    is_segment || FOREIGN.contains(&name)
 }
 
 /// The state machine's progress, as far as the caller knows it.
@@ -232,6 +239,7 @@ impl<'a> Progress<'a> {
     }
 }
 
+/// Reads the whole log, and returns what it holds and which files are left over.
 pub(crate) fn survey<D: Disk>(disk: &D, progress: Progress<'_>) -> Result<Survey, OpenError> {
     survey_files(disk, &disk.list()?, progress)
 }
@@ -242,25 +250,36 @@ pub(crate) fn survey_files<D: Disk>(
     names: &[String],
     progress: Progress<'_>,
 ) -> Result<Survey, OpenError> {
+    // A log whose newest segment is gone would look complete, but a marker file tells of it.
     crate::newest::check(names)?;
+
+    // The log consists of the newest segments with consecutive numbers. Read their headers.
     let numbers = segment_numbers(names)?;
-    let mut leftovers: Vec<String> =
-        names.iter().filter(|name| spare_number(name).is_some()).cloned().collect();
-    let spare_number = names.iter().filter_map(|name| spare_number(name)).max().unwrap_or(0);
     let mut probes = Vec::new();
     for number in newest_contiguous_run(&numbers) {
         probes.push(SegmentProbe::read(disk, number)?);
     }
     let first = probes.first().ok_or(OpenError::NoLog)?.number;
+
+    // Spares, which are files kept for future segments, and the segments before a gap do not count.
+    let mut leftovers: Vec<String> =
+        names.iter().filter(|name| spare_number(name).is_some()).cloned().collect();
     leftovers.extend(numbers.range(..first).map(|number| segment_name(*number)));
+    let highest_spare = names.iter().filter_map(|name| spare_number(name)).max().unwrap_or(0);
+
+    // A crash may have left the newest segment without a batch, and then it does not count either.
+    // Read the batches of all others in order.
     let mut reader = Reader::begin(probes, progress)?;
     reader.drop_unstarted_segment(disk, &mut leftovers)?;
     reader.walk(disk)?;
-    reader.finish(leftovers, spare_number)
+    reader.finish(leftovers, highest_spare)
 }
 
-/// The newest segment numbers without a gap. Segments before a gap are left over from a purge. If
-/// not, the log's base is above the state machine's applied index, which is rejected later.
+/// The newest segment numbers without a gap, oldest first. Of 3, 4, 7 and 8, these are 7 and 8.
+///
+/// Segments before a gap are left over from a purge. If the gap is a loss instead, and the state
+/// machine needs the lost entries, the log's base is above its applied index. That is rejected
+/// later.
 fn newest_contiguous_run(numbers: &BTreeSet<u64>) -> Vec<u64> {
     let mut run: Vec<u64> = Vec::new();
     for number in numbers.iter().rev() {
@@ -282,6 +301,8 @@ pub(crate) struct SegmentProbe {
 }
 
 impl SegmentProbe {
+    /// Reads the header of segment `number`. A corrupt header is no error yet, because a crash may
+    /// have torn it. A header in an unknown format is one.
     pub(crate) fn read<D: Disk>(disk: &D, number: u64) -> Result<SegmentProbe, OpenError> {
         let file = disk.open(&segment_name(number))?;
         let header = match segment_header(&mut Window::new(&file)?) {

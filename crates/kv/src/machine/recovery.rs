@@ -1,4 +1,7 @@
 //! Builds the store at a start: from a checkpoint and the rows after it, or else from all rows.
+//!
+//! The store keeps an index of all rows in memory. A checkpoint is a file with that index at one
+//! revision. It only makes a start faster, because the rows in the engine are the truth.
 
 use std::sync::Arc;
 
@@ -41,23 +44,34 @@ pub(super) fn recover(
         let Options { out_of_line_bytes_min, value_cache_bytes, .. } = options;
         Ok((engine, Rebuild::new(history).with_cache(out_of_line_bytes_min, value_cache_bytes)))
     };
-    let (bytes_max, mut is_checkpoint_too_large) = (options.index_bytes_max, false);
+    let bytes_max = options.index_bytes_max;
+
+    // The fast way verifies only the pages that it reads. It is ruled out if a read of the value
+    // log has failed before, because all rows have to be checked then.
+    let mut is_checkpoint_too_large = false;
     if log.checkpoints.bytes() > 0 && !log.is_suspect() {
         let (engine, rebuild) = open(Verify::OnFirstRead)?;
         match guarded(|| from_checkpoint(rebuild, engine.as_ref(), log, bytes_max)) {
             Ok(Some(recovered)) => return Ok((engine, recovered)),
-            Err(EngineError::OutOfMemory { .. }) => {
-                is_checkpoint_too_large = true;
-                engine.discard();
-            }
-            Err(error) if !error.is_corruption() => return Err(error),
-            Ok(None) | Err(_) => engine.discard(),
+            // There is no usable checkpoint.
+            Ok(None) => {}
+            // The index may still fit without the checkpoint's bytes beside it.
+            Err(EngineError::OutOfMemory { .. }) => is_checkpoint_too_large = true,
+            // The fault may be the checkpoint's alone. If not, the slow way finds it again.
+            Err(error) if error.is_corruption() => {}
+            Err(error) => return Err(error),
         }
+        // Closing the engine would otherwise commit to a file that may be corrupt.
+        engine.discard();
     }
+
+    // The slow way. Corruption can leave valid rows that break the store's invariants, so it is
+    // guarded against panics too.
     let (engine, rebuild) = open(Verify::AtOnce)?;
-    // Corruption can leave valid rows that break the store's invariants.
     let mut recovered = guarded(|| from_all_rows(rebuild, engine.as_ref(), log, bytes_max))
         .inspect_err(|_| engine.discard())?;
+
+    // A lost checkpoint is reported as a fault of the disk, which a lack of memory is not.
     if is_checkpoint_too_large {
         recovered.lost_checkpoint = None;
     }
@@ -75,12 +89,17 @@ fn from_checkpoint(
     let Some(meta @ Meta { checkpoint: Some(checkpoint), .. }) = snapshot.meta()? else {
         return Ok(None);
     };
+
+    // The file is read into memory as a whole, so first check that there is room for it.
     rebuild.limit_index(&meta, index_bytes_max, checkpoint.bytes);
     rebuild.check_memory()?;
     let Some(file) = log.checkpoints.read(checkpoint) else { return Ok(None) };
     rebuild.load_checkpoint(file, checkpoint.revision, meta.row_bytes)?;
+
+    // `last` is the highest key that a row of the checkpoint's revision can have.
     let last = RowKey::new(Revision { main: checkpoint.revision, sub: SUB_END - 1 }, true);
     snapshot.stored_after(Table::Rows, Some(&last), &mut |key, row| add(&mut rebuild, key, row))?;
+
     let checkpointer = Checkpointer::loaded(rebuild.rows(), meta.compact_scheduled);
     Ok(Some(Recovered { store: rebuild.finish(&meta)?, meta, checkpointer, lost_checkpoint: None }))
 }
@@ -100,6 +119,9 @@ fn from_all_rows(
     if let Some(meta) = &meta {
         rebuild.limit_index(meta, index_bytes_max, 0);
     }
+
+    // `rows_after` follows each pointer into the value log, and so proves that all values can be
+    // read. `stored_after` visits only the pointers, which suffice for the index.
     if log.is_suspect() {
         snapshot.rows_after(Table::Rows, None, &mut |key, row| add(&mut rebuild, key, row))?;
         log.clear_suspicion();
@@ -107,6 +129,8 @@ fn from_all_rows(
         snapshot.stored_after(Table::Rows, None, &mut |key, row| add(&mut rebuild, key, row))?;
     }
     let checkpointer = Checkpointer::without_checkpoint(rebuild.rows());
+
+    // An engine without metadata is new, and must have no rows.
     let Some(meta) = meta else {
         let meta = Meta { commits: snapshot.commits()?, ..Meta::default() };
         return Ok(Recovered {
@@ -116,12 +140,16 @@ fn from_all_rows(
             lost_checkpoint,
         });
     };
+
     rebuild.check_stats(meta.stats)?;
     let store = rebuild.finish(&meta)?;
+
+    // The checkpoint was not used, so later commits must not name it.
     let meta = Meta { checkpoint: None, row_bytes: store.bytes(), ..meta };
     Ok(Recovered { store, meta, checkpointer, lost_checkpoint })
 }
 
+/// Adds one row, or the pointer to it, to the store that is being built.
 fn add(rebuild: &mut Rebuild, row_key: &[u8], stored: &[u8]) -> Result<Next, EngineError> {
     rebuild.stored(row_key, Stored::decode(row_key, stored)?).map(|()| Next::Go)
 }
