@@ -332,8 +332,8 @@ mutants:
   prints: a restore loses no more than the reported lag
   edits:
   - file: crates/ops/src/backup/plan.rs
-    before: "            _ => {}"
-    after: "            (Moment::Newest, _) => target.last = *timeline.backups.iter().max_by_key(|it| it.name.taken_ms).unwrap(),\n            _ => {}"
+    before: "Moment::Newest => {}"
+    after: "Moment::Newest => target.last = *timeline.backups.iter().max_by_key(|it| it.name.taken_ms).unwrap(),"
 
 - name: rehearsal_ends_production
   bug: A rehearsal in production's directory counts as its successor for ever

@@ -1,4 +1,4 @@
-//! The objects in a directory: in a directory, in an object store, or in the simulator.
+//! The objects in a backup directory: on a file system, in an object store, or in the simulator.
 //!
 //! The content comes from a storage engine and goes into one, both of which block. So all methods
 //! block too. Memory holds at most one part of an object at a time.
@@ -52,24 +52,34 @@ pub(super) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> 
     }
 }
 
-/// A directory. It is never created, because it would then lie below an unused mount point.
+/// A directory of a file system. It is never created, because it may be missing only since its
+/// share is not mounted, and the backups would then go to the local disk.
 #[derive(Debug)]
 pub(super) struct Directory(pub(super) PathBuf);
 
 impl Directory {
     fn check_exists(&self) -> io::Result<()> {
+        if self.0.try_exists()? {
+            return Ok(());
+        }
         let advice = "mount it, or create it if there are no backups yet";
-        let missing = || io::Error::other(format!("{} does not exist; {advice}", self.0.display()));
-        self.0.try_exists()?.then_some(()).ok_or_else(missing)
+        Err(io::Error::other(format!("{} does not exist; {advice}", self.0.display())))
     }
 }
 
 impl Bucket for Directory {
     fn list(&self, directory: &str, from: &str) -> io::Result<Vec<(String, u64)>> {
         self.check_exists()?;
+
+        // As in an object store, a subdirectory that does not exist is empty.
+        let Some(entries) = unless_missing(fs::read_dir(self.0.join(directory)))? else {
+            return Ok(Vec::new());
+        };
+
         let mut objects = Vec::new();
-        for entry in unless_missing(fs::read_dir(self.0.join(directory)))?.into_iter().flatten() {
+        for entry in entries {
             let name = format!("{directory}{}", entry?.file_name().to_string_lossy());
+            // Another member may have renamed or deleted the file since the entry was read.
             if *name >= *from
                 && let Some(file) = unless_missing(fs::metadata(self.0.join(&name)))?
             {
@@ -91,8 +101,9 @@ impl Bucket for Directory {
     fn put(&self, name: &str, produce: Produce<'_>) -> io::Result<()> {
         self.check_exists()?;
         let number = getrandom::u32().map_err(io::Error::other)?;
-        let (path, draft) = (self.0.join(name), self.0.join(format!("{name}#{number}")));
-        let mut directories = path.ancestors().skip(1).take(name.split('/').count());
+        let path = self.0.join(name);
+        let draft = self.0.join(format!("{name}#{number}"));
+
         let write = || {
             fs::DirBuilder::new().mode(0o700).recursive(true).create(path.with_file_name(""))?;
             let file = File::options().write(true).create_new(true).mode(0o600).open(&draft)?;
@@ -102,6 +113,10 @@ impl Bucket for Directory {
             fs::rename(&draft, &path)
         };
         write().inspect_err(|_| drop(fs::remove_file(&draft)))?;
+
+        // Make the new name durable, and the subdirectories that may have been created for it: sync
+        // each directory from the file's own up to that of the backups.
+        let mut directories = path.ancestors().skip(1).take(name.split('/').count());
         directories.try_for_each(|directory| File::open(directory)?.sync_all())
     }
 
@@ -122,7 +137,9 @@ pub(super) struct Objects {
 impl Drop for Objects {
     fn drop(&mut self) {
         // Unlike a plain drop, this is allowed within a task.
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 
@@ -158,6 +175,7 @@ pub(super) fn explained(error: object_store::Error) -> io::Error {
 impl Bucket for Objects {
     fn list(&self, directory: &str, from: &str) -> io::Result<Vec<(String, u64)>> {
         let prefix = self.path(directory);
+        // A store lists either the subdirectories too, or from an offset, but not both.
         let (objects, directories) = if from.is_empty() {
             let listed = self.wait(self.store.list_with_delimiter(Some(&prefix)))?;
             (listed.objects, listed.common_prefixes)
@@ -165,6 +183,7 @@ impl Bucket for Objects {
             let listed = self.store.list_with_offset(Some(&prefix), &self.path(from));
             (self.wait(listed.try_collect())?, Vec::new())
         };
+
         let objects = objects.into_iter().map(|object| (object.location, object.size));
         let all = objects.chain(directories.into_iter().map(|path| (path, 0)));
         let named =
@@ -186,6 +205,8 @@ impl Bucket for Objects {
         let mut upload =
             Upload { objects: self, path: self.path(name), parts: None, part: Vec::new() };
         let completed = produce(&mut upload).and_then(|()| upload.complete());
+
+        // The store would keep the parts of a failed upload, although no listing shows them.
         if let (Err(_), Some(parts)) = (&completed, &mut upload.parts) {
             let _ = self.wait(parts.abort());
         }
@@ -202,11 +223,14 @@ impl Bucket for Objects {
 struct Upload<'a> {
     objects: &'a Objects,
     path: Path,
+    /// `None` until the content has exceeded one part.
     parts: Option<Box<dyn MultipartUpload>>,
+    /// What was written, and is not sent yet.
     part: Vec<u8>,
 }
 
 impl Upload<'_> {
+    /// Sends the buffered part. Returns the multipart upload, which the first call begins.
     fn send_part(&mut self) -> io::Result<&mut Box<dyn MultipartUpload>> {
         let Upload { objects, path, parts, part } = self;
         let parts = match parts {
@@ -243,18 +267,19 @@ impl Write for Upload<'_> {
 
 struct Download<'a> {
     objects: &'a Objects,
-    /// `None` after the end.
+    /// `None` after the end, or after an error.
     parts: Option<BoxStream<'static, object_store::Result<Bytes>>>,
     part: Bytes,
 }
 
 impl Read for Download<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        while self.part.is_empty()
-            && let Some(mut parts) = self.parts.take()
-            && let Some(part) = self.objects.wait(parts.try_next())?
-        {
-            (self.parts, self.part) = (Some(parts), part);
+        while self.part.is_empty() {
+            // The stream is put back only if it yields a part, so it is never polled after its end.
+            let Some(mut parts) = self.parts.take() else { break };
+            let Some(part) = self.objects.wait(parts.try_next())? else { break };
+            self.parts = Some(parts);
+            self.part = part;
         }
         (&mut self.part).reader().read(bytes)
     }

@@ -19,7 +19,7 @@ use super::{
 /// The backups in a directory.
 #[derive(Debug, Default)]
 pub struct Catalog {
-    /// Each after those that it has ended.
+    /// The timelines, each after those that it has ended.
     pub timelines: Vec<Timeline>,
     /// The manual backups of clusters without a schedule, by revision.
     pub without_timeline: Vec<Backup>,
@@ -27,7 +27,7 @@ pub struct Catalog {
     pub leftovers: Vec<(String, Backup)>,
     /// What is named like a backup, but was not written with the repository's key.
     pub foreign: BTreeSet<BackupName>,
-    /// Whether there are manifests under other names.
+    /// Whether there are manifests of objects that are not named like backups.
     pub(super) has_unknown: bool,
 }
 
@@ -67,27 +67,33 @@ impl Catalog {
         repository: &Repository,
         start: Option<TimelinePosition>,
     ) -> io::Result<Catalog> {
-        Catalog::list(repository, |newest| {
-            start.filter(|start| start.timeline == newest.timeline).unwrap_or(newest).index
+        Catalog::list(repository, |newest_full| match start {
+            Some(start) if start.timeline == newest_full.timeline => start.index,
+            _ => newest_full.index,
         })
     }
 
-    /// `from` gets the state of a timeline's newest full backup, and returns an index.
+    /// Lists all full backups, and the incremental backups of each timeline from some index on.
+    /// `first_index` returns that index, given the position of the timeline's newest full backup.
     fn list(
         repository: &Repository,
-        from: impl Fn(TimelinePosition) -> u64,
+        first_index: impl Fn(TimelinePosition) -> u64,
     ) -> io::Result<Catalog> {
         let mut catalog = Catalog::default();
         let mut fulls_by_timeline = BTreeMap::<_, Vec<_>>::new();
         let objects = repository.bucket.list("", "")?;
 
-        // A timeline whose full backups are lost must not vanish, or its parent would be restored.
+        // Each subdirectory of incremental backups stands for a timeline. One whose full backups
+        // are lost must not vanish from the catalog, or its parent would be restored in its stead.
         if objects.iter().any(|(name, _)| name == INCREMENTALS.trim_end_matches('/')) {
             for (directory, _) in repository.bucket.list(INCREMENTALS, "")? {
-                let id = directory.strip_prefix(INCREMENTALS).and_then(TimelineId::parse);
-                fulls_by_timeline.extend(id.map(|id| (id, Vec::new())));
+                if let Some(id) = directory.strip_prefix(INCREMENTALS).and_then(TimelineId::parse) {
+                    fulls_by_timeline.insert(id, Vec::new());
+                }
             }
         }
+
+        // The full backups of all timelines lie together at the top.
         for full in catalog.sort_out(repository, objects) {
             match full.name.timeline() {
                 Some(id) => fulls_by_timeline.entry(id).or_default().push(full),
@@ -95,43 +101,59 @@ impl Catalog {
             }
         }
 
+        // Add each timeline's lineage and incremental backups.
         for (id, mut backups) in fulls_by_timeline {
-            let newest = backups.last().map_or(0, |full| full.name.index());
-            let start = TimelinePosition {
-                timeline: id,
-                index: from(TimelinePosition { timeline: id, index: newest }),
-            };
             let lineage = newest_lineage(repository, &backups)?;
+
+            let index = backups.last().map_or(0, |full| full.name.index());
+            let newest_full = TimelinePosition { timeline: id, index };
+            let start = TimelinePosition { timeline: id, index: first_index(newest_full) };
             let incrementals = repository.bucket.list(&id.directory(), &start.prefix())?;
             backups.extend(catalog.sort_out(repository, incrementals));
             backups.sort_unstable();
+
             if !backups.is_empty() {
                 catalog.timelines.push(Timeline { id, backups, lineage });
             }
         }
+
+        // A restored cluster ends all timelines that it finds, so a later one has more ends.
         catalog
             .timelines
             .sort_by_key(|timeline| (timeline.ends().len(), timeline.newest().revision));
         Ok(catalog)
     }
 
-    /// Returns the complete backups among `objects` in order, and keeps the other objects.
+    /// Returns the complete backups among `objects`, in order. Notes the other objects in
+    /// `foreign`, `leftovers` or `has_unknown`.
     fn sort_out(&mut self, repository: &Repository, objects: Vec<(String, u64)>) -> Vec<Backup> {
-        let (objects, mut complete) = (BTreeMap::from_iter(objects), Vec::new());
+        let objects = BTreeMap::from_iter(objects);
+        let mut complete = Vec::new();
         for (object, &bytes) in &objects {
-            let (stem, is_draft) =
-                object.split_once('#').map_or((&**object, false), |(stem, _)| (stem, true));
-            let stem = stem.strip_suffix(MANIFEST_ENDING).unwrap_or(stem);
+            // An object is a backup `STEM`, or its manifest `STEM.sha256`. While either is being
+            // written to a local directory, it is a draft, whose name ends in `#NUMBER`.
+            let (final_name, is_draft) = match object.split_once('#') {
+                Some((final_name, _)) => (final_name, true),
+                None => (object.as_str(), false),
+            };
+            let stem = final_name.strip_suffix(MANIFEST_ENDING).unwrap_or(final_name);
             let Some(name) = BackupName::parse(stem) else {
                 self.has_unknown |= object.ends_with(MANIFEST_ENDING);
                 continue;
             };
 
-            let has = |ending| objects.contains_key(&format!("{stem}{ending}"));
-            let lacks_manifest = name.after().is_none() && !has(MANIFEST_ENDING);
             if repository.is_foreign(name) {
-                self.foreign.extend((!is_draft).then_some(name));
-            } else if is_draft || !has("") || lacks_manifest {
+                if !is_draft {
+                    self.foreign.insert(name);
+                }
+                continue;
+            }
+
+            // A full backup and its manifest count only together. They then make one backup, which
+            // is listed with the size of the object `STEM`.
+            let has_manifest = || objects.contains_key(&format!("{stem}{MANIFEST_ENDING}"));
+            let is_whole = objects.contains_key(stem) && (name.is_incremental() || has_manifest());
+            if is_draft || !is_whole {
                 self.leftovers.push((object.clone(), Backup { name, bytes }));
             } else if stem == object {
                 complete.push(Backup { name, bytes });
@@ -145,6 +167,11 @@ impl Catalog {
     #[must_use]
     pub fn timeline(&self, id: TimelineId) -> Option<&Timeline> {
         self.timelines.iter().find(|timeline| timeline.id == id)
+    }
+
+    /// The timeline of the cluster that has this lineage.
+    pub(super) fn timeline_of(&self, lineage: &Lineage) -> Option<&Timeline> {
+        self.timeline(lineage.timeline?)
     }
 
     /// Whether no other timeline has ended this one at its newest state.
@@ -171,6 +198,7 @@ impl Catalog {
     pub(super) fn last_positions(&self) -> Vec<TimelinePosition> {
         let names = self.timelines.iter().map(Timeline::newest).chain(self.foreign.clone());
         let positions: BTreeSet<_> = names.filter_map(|name| name.position).collect();
+        // The positions are in order, so the last one of each timeline replaces the others.
         let last: BTreeMap<_, _> =
             positions.into_iter().map(|last| (last.timeline, last)).collect();
         last.into_values().collect()
@@ -213,16 +241,18 @@ impl Timeline {
         self.lineage.as_ref()?.parent
     }
 
+    /// The timelines that this one has ended, each with the state that it had reached by then.
     fn ends(&self) -> &[TimelinePosition] {
         self.lineage.as_ref().and_then(|lineage| lineage.ends.as_deref()).unwrap_or_default()
     }
 
     /// The full backups, scheduled or manual, the newest first.
     pub(super) fn fulls(&self) -> impl Iterator<Item = &Backup> {
-        self.backups.iter().rev().filter(|backup| backup.name.after().is_none())
+        self.backups.iter().rev().filter(|backup| !backup.name.is_incremental())
     }
 
-    /// The scheduled backups of the state at `index`, the best first.
+    /// The scheduled backups of the state at `index`, the best first: a full backup comes before
+    /// an incremental one, because it needs no other backup.
     pub(super) fn at(&self, index: u64) -> impl Iterator<Item = Backup> {
         let end = self.backups.partition_point(|backup| backup.name.index() <= index);
         let backups = self.backups[..end].iter().rev().copied();
@@ -230,50 +260,72 @@ impl Timeline {
         backups.filter(|backup| backup.name.kind != BackupKind::Manual)
     }
 
-    /// The backup that `backup` builds on; `None` if it is a full backup.
+    /// The scheduled backup from which a restore takes the state at `index`.
+    pub(super) fn best_at(&self, index: u64) -> Option<Backup> {
+        self.at(index).next()
+    }
+
+    /// The backup that `backup` builds on; `None` if `backup` is a full backup. Fails if the
+    /// predecessor is missing.
     pub(super) fn predecessor(&self, backup: BackupName) -> Result<Option<Backup>, BackupError> {
         let Some(index) = backup.after() else { return Ok(None) };
-        let missing = || {
-            let name = format!("{}-*", TimelinePosition { timeline: self.id, index }.prefix());
-            let before = backup.moment();
-            BackupError::damaged(name, format!("or its full backup is missing before {before}"))
-        };
-        self.at(index).next().ok_or_else(missing).map(Some)
+        if let Some(predecessor) = self.best_at(index) {
+            return Ok(Some(predecessor));
+        }
+
+        // Only the beginning of the missing backup's name is known.
+        let name = format!("{}-*", TimelinePosition { timeline: self.id, index }.prefix());
+        let before = backup.moment();
+        Err(BackupError::damaged(name, format!("or its full backup is missing before {before}")))
     }
 
     /// An error for each state that cannot be restored because the backup before it is missing.
     pub fn gaps(&self) -> impl Iterator<Item = BackupError> {
-        let is_best = |backup: &&Backup| self.at(backup.name.index()).next() == Some(**backup);
+        let is_best = |backup: &&Backup| self.best_at(backup.name.index()) == Some(**backup);
         self.backups.iter().filter(is_best).filter_map(|backup| self.predecessor(backup.name).err())
     }
 
-    /// What it takes to restore the state of `last`.
+    /// What it takes to restore the state of `last`. Fails if one of those backups is missing.
     pub(super) fn chain(&self, last: Backup) -> Result<Chain, BackupError> {
-        let mut span = Chain { full: last, incrementals: Vec::new() };
-        while let Some(predecessor) = self.predecessor(span.full.name)? {
-            span.incrementals.push(std::mem::replace(&mut span.full, predecessor));
+        // Walk back to the nearest full backup, which is the first without a predecessor.
+        let mut incrementals = Vec::new();
+        let mut current = last;
+        while let Some(predecessor) = self.predecessor(current.name)? {
+            incrementals.push(current);
+            current = predecessor;
         }
-        span.incrementals.reverse();
-        Ok(span)
+
+        incrementals.reverse();
+        Ok(Chain { full: current, incrementals })
     }
 
-    /// All that can be restored, in order. The backups after a missing one are in no span.
+    /// All that can be restored, in order: one chain for each full backup. The backups after a
+    /// missing one are in no chain.
     #[must_use]
     pub fn chains(&self) -> Vec<Chain> {
-        let (mut spans, mut span_of) = (Vec::<Chain>::new(), BTreeMap::new());
-        for backup @ Backup { name, .. } in self.backups.iter().copied() {
-            let Some(after) = name.after() else {
-                span_of
-                    .extend((name.kind == BackupKind::Full).then(|| (name.index(), spans.len())));
-                spans.push(Chain { full: backup, incrementals: Vec::new() });
-                continue;
-            };
-            if let Some(&at) = span_of.get(&after) {
-                span_of.insert(name.index(), at);
-                spans[at].incrementals.push(backup);
+        let mut chains = Vec::<Chain>::new();
+        // For the index of each state that can be continued, which of the `chains` leads to it.
+        let mut chain_of = BTreeMap::new();
+        for &backup in &self.backups {
+            let index = backup.name.index();
+            match backup.name.kind {
+                // It sorts after an incremental backup of the same state, so it takes over from
+                // the older chain there.
+                BackupKind::Full => {
+                    chain_of.insert(index, chains.len());
+                    chains.push(Chain { full: backup, incrementals: Vec::new() });
+                }
+                // Nothing builds on a manual backup.
+                BackupKind::Manual => chains.push(Chain { full: backup, incrementals: Vec::new() }),
+                BackupKind::Incremental { after } => {
+                    if let Some(&chain) = chain_of.get(&after) {
+                        chain_of.insert(index, chain);
+                        chains[chain].incrementals.push(backup);
+                    }
+                }
             }
         }
-        spans
+        chains
     }
 }
 

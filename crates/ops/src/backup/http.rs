@@ -66,13 +66,13 @@ fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> object_stor
 
 impl Connector {
     pub(super) fn from_env() -> object_store::Result<Connector> {
-        let path = std::env::var_os(BUNDLE).filter(|path| !path.is_empty());
-        let bundle = path.map(std::fs::read).transpose();
-        let unreadable = |error: std::io::Error| object_store::Error::Generic {
-            store: BUNDLE,
-            source: error.into(),
+        let bundle = match std::env::var_os(BUNDLE) {
+            Some(path) if !path.is_empty() => std::fs::read(path).map_err(|error| {
+                object_store::Error::Generic { store: BUNDLE, source: error.into() }
+            })?,
+            _ => Vec::new(),
         };
-        Ok(Connector { bundle: bundle.map_err(unreadable)?.unwrap_or_default() })
+        Ok(Connector { bundle })
     }
 
     /// A client without a time limit, which reaches and trusts the same servers as `options` say.
@@ -130,6 +130,7 @@ impl HttpService for Service {
 }
 
 impl Service {
+    /// Sends a request with a large body, and fails if that makes no progress for [`STALL_MAX`].
     async fn upload(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         let body = HttpResponseBody::new(body).bytes().await?;
@@ -140,17 +141,22 @@ impl Service {
         let request = self.uploads.request(head.method, head.uri.to_string()).headers(head.headers);
         let exchange = async {
             let response = request.body(chunks).send().await?;
-            let (status, headers) = (response.status(), response.headers().clone());
+            let status = response.status();
+            let headers = response.headers().clone();
             let mut whole = HttpResponse::new(response.bytes().await?.into());
-            (*whole.status_mut(), *whole.headers_mut()) = (status, headers);
+            *whole.status_mut() = status;
+            *whole.headers_mut() = headers;
             Ok(whole)
         };
+
+        // Each chunk that the connection takes restarts the timer.
         let stall = async {
             while tokio::time::timeout(STALL_MAX, progress.notified()).await.is_ok() {}
             std::io::Error::new(std::io::ErrorKind::TimedOut, "the upload makes no progress")
         };
 
-        // The upload of an object or of a part may be repeated, whatever has failed.
+        // The upload of an object or of a part may be repeated, whatever has failed. So both errors
+        // have a kind that allows `object_store` to retry.
         tokio::select! {
             response = exchange => response.map_err(|error: reqwest::Error| {
                 HttpError::new(HttpErrorKind::Request, error.without_url())

@@ -3,6 +3,18 @@
 //! A state machine keeps the lineage as bytes that it does not read. Several members change it, so
 //! it is replaced only by compare-and-swap. A member that loses the race applies its change to the
 //! new lineage. So each method here checks that its event still matters, and can be repeated.
+//!
+//! For example, the writer has stored two full backups (F) and five incremental backups (i):
+//!
+//! ```text
+//! index   10   12   15   20   23   27
+//!         F -- i -- i -- i -- i -- i
+//!                        F
+//! ```
+//!
+//! `full` is at 20, and `tip` is at 27. The chain passes through the state at 20, so the state at
+//! 27 can be restored from either full backup. If the backup at 23 turns out to be damaged,
+//! `broken_at` becomes 23. That lies after `full`, so the writer takes another full backup.
 
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +60,8 @@ pub struct Lineage {
     pub verified: Option<Link>,
     /// The newest attempt to restore `verified`.
     pub restore_test: Option<RestoreTest>,
-    /// No state from this index on can be reached from an earlier one.
+    /// The index of the last break in the chain, because of damage or because a new chain began
+    /// there. No state from this index on can be reached from an earlier one.
     pub(super) broken_at: u64,
     /// How many full backups in a row were taken because of damage.
     pub(super) repairs: u32,
@@ -87,18 +100,15 @@ impl Link {
     }
 }
 
-/// The index of a backup's state. `None` sorts before all.
-pub(super) fn index_of(link: Option<&Link>) -> Option<u64> {
-    link.map(|link| link.name.index())
-}
-
 impl Lineage {
     /// Reads a lineage. Bytes that are empty, or of an unknown version, give one without a
     /// timeline.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Lineage {
-        let lineage = serde_json::from_slice::<Lineage>(bytes).ok();
-        lineage.filter(|lineage| lineage.version == VERSION).unwrap_or_default()
+        match serde_json::from_slice::<Lineage>(bytes) {
+            Ok(lineage) if lineage.version == VERSION => lineage,
+            _ => Lineage::default(),
+        }
     }
 
     /// The bytes to keep; none if there is nothing to remember.
@@ -140,6 +150,7 @@ impl Lineage {
         self.full.as_ref().is_some_and(|full| self.broken_at > full.name.index())
     }
 
+    /// The lineage of a new timeline, which has no backup yet.
     pub(super) fn begin(
         timeline: TimelineId,
         parent: Option<TimelinePosition>,
@@ -148,10 +159,12 @@ impl Lineage {
         Lineage { timeline: Some(timeline), since_ms, ..Lineage::child_of(parent) }
     }
 
-    /// Whether the incremental backups after `verified` are all that its verification lacks.
+    /// Whether there are incremental backups after `verified`, and reading them would prove that
+    /// the tip can be restored. It would not if the chain has a break after `verified`.
     pub(super) fn can_verify_tip(&self) -> bool {
-        let verified = index_of(self.verified.as_ref());
-        verified >= Some(self.broken_at) && verified < index_of(self.tip.as_ref())
+        let (Some(verified), Some(tip)) = (&self.verified, &self.tip) else { return false };
+        let is_unbroken = self.broken_at <= verified.name.index();
+        is_unbroken && verified.name.index() < tip.name.index()
     }
 
     /// Records an incremental backup, unless the chain has gone on from `parent` without it.
@@ -161,22 +174,25 @@ impl Lineage {
         }
     }
 
-    /// Records a full backup, unless another was recorded since the lineage was `before`. If the
-    /// chain does not pass through its state, it begins a new chain.
+    /// Records a full backup that was stored under `url`. `before` is the lineage from when its
+    /// upload began. If the chain does not pass through the backup's state, it begins a new chain.
     pub(super) fn add_full(&mut self, before: &Lineage, url: &str, full: &Link) {
+        // A new timeline or another full backup has overtaken this one, or it is recorded already.
         if self.timeline != before.timeline || self.full != before.full {
             return;
         }
 
-        let is_in_chain = before.tip.as_ref().is_some_and(|tip| tip.digest == full.digest);
-        if !is_in_chain && self.tip != before.tip {
+        // A new chain makes this backup the tip. If the old chain has grown during the upload, that
+        // could move the tip back.
+        let begins_chain = before.tip.as_ref().is_none_or(|tip| tip.digest != full.digest);
+        if begins_chain && self.tip != before.tip {
             return;
         }
 
         self.repairs = if self.is_damaged() { self.repairs.saturating_add(1) } else { 0 };
         url.clone_into(&mut self.url);
         self.full = Some(full.clone());
-        if !is_in_chain {
+        if begins_chain {
             self.tip = Some(full.clone());
             self.broken_at = full.name.index();
         }
@@ -189,7 +205,9 @@ impl Lineage {
             return;
         }
         self.verified_full = Some(full.clone());
-        if index_of(self.verified.as_ref()) <= Some(full.name.index()) {
+
+        // The incremental backups after it may have been verified already, from an older one.
+        if self.verified.as_ref().is_none_or(|last| last.name.index() <= full.name.index()) {
             self.verified = Some(full.clone());
         }
     }
@@ -197,9 +215,15 @@ impl Lineage {
     /// Records that all incremental backups after `base` were read, up to `tip`.
     pub(super) fn verify_incrementals(&mut self, base: &Link, tip: &Link) {
         let Some(verified) = &self.verified else { return };
+
+        // During the reading, a new timeline may have begun, or damage may have been found.
+        if self.timeline != tip.name.timeline() || !self.can_verify_tip() {
+            return;
+        }
+
+        // `verified` may have moved too. What was read must begin at or before it, and lead beyond.
         let read = base.name.index()..tip.name.index();
-        let continues = read.contains(&verified.name.index());
-        if continues && self.timeline == tip.name.timeline() && self.can_verify_tip() {
+        if read.contains(&verified.name.index()) {
             self.verified = Some(tip.clone());
         }
     }
@@ -209,19 +233,23 @@ impl Lineage {
         if self.timeline != backup.timeline() {
             return;
         }
-        // The states after a full backup are lost with it, unless the chain passes by.
-        let index = backup.index() + u64::from(backup.after().is_none());
+
+        // A damaged incremental backup breaks the chain at its own state. For a full backup, the
+        // break is put just after its state, so that `is_damaged` holds and calls for another one.
+        let index = if backup.is_incremental() { backup.index() } else { backup.index() + 1 };
         self.broken_at = self.broken_at.max(index);
     }
 
     /// Records that the chain from `full` to `last` cannot be restored, whatever was known before.
     pub(super) fn withdraw(&mut self, full: &Link, last: &Link) {
+        // A finding about an older chain says nothing about the present one.
         if self.full.as_ref() != Some(full) {
             return;
         }
+
         self.verified = None;
         self.reject(full.name);
-        if last.name.after().is_some() {
+        if last.name.is_incremental() {
             self.reject(last.name);
         }
     }

@@ -35,46 +35,26 @@ impl Location {
     /// # Errors
     /// [`BackupError::Setting`].
     pub fn parse(text: &str) -> Result<Location, BackupError> {
-        // The text may hold a password, so no error repeats it.
-        let invalid = |problem: &str| BackupError::Setting(problem.to_owned());
-        let url = match text.contains("://") {
-            true => Url::parse(text).ok(),
-            false => std::path::absolute(text).ok().and_then(|path| Url::from_file_path(path).ok()),
+        let mut url = parse_url(text)?;
+        let path = Path::from_url_path(url.path()).map_err(|error| invalid(&error.to_string()))?;
+
+        let exists_as_directory =
+            url.scheme() == "file" && url.to_file_path().is_ok_and(|path| path.is_dir());
+        let object = if text.ends_with('/') || exists_as_directory {
+            None
+        } else {
+            path.filename().map(str::to_owned)
         };
-        let url = url.filter(|url| match url.scheme() {
-            "file" => url.host().is_none(),
-            "s3" | "gs" | "az" => url.host().is_some(),
-            _ => false,
-        });
-        let mut directory = url.ok_or_else(|| {
-            invalid("write a directory, or s3://BUCKET/PATH/, or the same with gs:// or az://")
-        })?;
-        let has_login = !directory.username().is_empty() || directory.password().is_some();
-        if has_login || directory.query().is_some() || directory.fragment().is_some() {
-            return Err(invalid(
-                "the URL takes no credentials or options; set them as variables, such as \
-                 AWS_ACCESS_KEY_ID and AWS_ENDPOINT",
-            ));
-        }
-        if directory.scheme() != "file" && !cfg!(feature = "cloud") {
-            return Err(invalid(
-                "this build reaches no object store; use a release, or build with --features cloud",
-            ));
-        }
-        let path =
-            Path::from_url_path(directory.path()).map_err(|error| invalid(&error.to_string()))?;
-        let exists_as_directory = directory.scheme() == "file"
-            && directory.to_file_path().is_ok_and(|path| path.is_dir());
-        let is_directory = text.ends_with('/') || exists_as_directory;
-        let object = path.filename().filter(|_| !is_directory).map(str::to_owned);
-        if let Ok(mut segments) = directory.path_segments_mut() {
+
+        // Cut the object's name off the URL, and let the rest end in one `/`.
+        if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty();
             if object.is_some() {
                 segments.pop();
             }
             segments.push("");
         }
-        Ok(Location { directory, object })
+        Ok(Location { directory: url, object })
     }
 
     /// The name of the object, if this is not a whole directory.
@@ -96,17 +76,64 @@ impl Location {
 
     /// The directory, if it is on this machine.
     pub(super) fn local_path(&self) -> Option<PathBuf> {
-        (self.directory.scheme() == "file").then(|| self.directory.to_file_path().ok())?
+        if self.directory.scheme() != "file" {
+            return None;
+        }
+        self.directory.to_file_path().ok()
     }
 
     /// The directory's objects. Nothing is sent yet.
     pub(super) fn open(&self) -> std::io::Result<Arc<dyn Bucket>> {
         let directory = Path::from_url_path(self.directory.path()).expect("`parse` has checked it");
         Ok(match self.local_path() {
-            Some(directory) => Arc::new(Directory(directory)),
+            Some(path) => Arc::new(Directory(path)),
             None => Arc::new(Objects::new(bucket(&self.directory).map_err(explained)?, directory)?),
         })
     }
+}
+
+/// Reads a path or a URL, and checks that this build can use it.
+fn parse_url(text: &str) -> Result<Url, BackupError> {
+    let url = if text.contains("://") {
+        Url::parse(text).ok()
+    } else {
+        std::path::absolute(text).ok().and_then(|path| Url::from_file_path(path).ok())
+    };
+    let Some(url) = url.filter(is_local_or_in_bucket) else {
+        return Err(invalid(
+            "write a directory, or s3://BUCKET/PATH/, or the same with gs:// or az://",
+        ));
+    };
+
+    // A location appears in logs and in manifests, so it must hold no secret.
+    let has_login = !url.username().is_empty() || url.password().is_some();
+    if has_login || url.query().is_some() || url.fragment().is_some() {
+        return Err(invalid(
+            "the URL takes no credentials or options; set them as variables, such as \
+             AWS_ACCESS_KEY_ID and AWS_ENDPOINT",
+        ));
+    }
+
+    if url.scheme() != "file" && !cfg!(feature = "cloud") {
+        return Err(invalid(
+            "this build reaches no object store; use a release, or build with --features cloud",
+        ));
+    }
+    Ok(url)
+}
+
+/// Whether `url` names a path on this machine, or a bucket of a known object store as its host.
+fn is_local_or_in_bucket(url: &Url) -> bool {
+    match url.scheme() {
+        "file" => url.host().is_none(),
+        "s3" | "gs" | "az" => url.host().is_some(),
+        _ => false,
+    }
+}
+
+/// An error about a location. It does not repeat the location's text, which may hold a password.
+fn invalid(problem: &str) -> BackupError {
+    BackupError::Setting(problem.to_owned())
 }
 
 #[cfg(not(feature = "cloud"))]
@@ -125,6 +152,7 @@ fn bucket(url: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
 
     // The HTTP client takes the process's provider, which nothing else sets or uses.
     let _ = rustls::crypto::ring::default_provider().install_default();
+
     // This covers a hiccup, in about six seconds. The caller reports a longer outage, and starts
     // again. Until then it holds a view of the store, which keeps space from being freed.
     let retry = object_store::RetryConfig {
@@ -132,8 +160,11 @@ fn bucket(url: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
         retry_timeout: std::time::Duration::from_secs(60),
         ..Default::default()
     };
-    let (url, connector) = (url.as_str(), Connector::from_env()?);
-    Ok(match &url[..2] {
+
+    let connector = Connector::from_env()?;
+    let scheme = url.scheme();
+    let url = url.as_str();
+    Ok(match scheme {
         "s3" => {
             let mut builder = AmazonS3Builder::from_env().with_url(url).with_retry(retry);
             // A bucket with object lock refuses uploads without a checksum. A store that knows no

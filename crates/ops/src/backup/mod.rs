@@ -2,7 +2,9 @@
 //!
 //! This module knows nothing of what a backup contains: a front writes the bytes, and restores from
 //! them. A *full backup* counts once it has a *manifest*, a small second object with its checksum.
-//! An *incremental backup* has the changes since the backup whose checksum it names.
+//! An *incremental backup* has the changes since the backup whose checksum it names. A full backup
+//! and the incremental backups that build on it form a *chain*. The backups of one history of a
+//! cluster form a *backup timeline*, so a restored cluster begins a new one.
 //!
 //! | part | responsible for |
 //! |---|---|

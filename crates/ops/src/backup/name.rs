@@ -5,7 +5,12 @@
 //! changes/8e9e05c52164694d-1f3a9c07/00000000000000005230-after5200-r4739-tTAG-TIME
 //! ```
 //!
-//! TIME is such as `20261231T013000.250Z`. TAG has 16 hexadecimal digits.
+//! The first is a full backup of revision 4711, at the index 5200 of the timeline
+//! `8e9e05c52164694d-1f3a9c07`. The second is an incremental backup that leads from there to the
+//! index 5230. TIME is such as `20261231T013000.250Z`. TAG has 16 hexadecimal digits.
+//!
+//! A manual backup ends in `-manual.db`, and its name lacks the timeline and the index if the
+//! cluster has no timeline. The name of any encrypted backup also ends in `.age`.
 
 use std::fmt;
 
@@ -78,7 +83,8 @@ impl TimelineId {
         let (cluster, number) = text.split_once('-')?;
         let cluster = u64::from_str_radix(cluster, 16).ok()?;
         let id = TimelineId { cluster, number: u32::from_str_radix(number, 16).ok()? };
-        Some(id).filter(|id| id.to_string() == text)
+        // Another spelling would name another directory.
+        (id.to_string() == text).then_some(id)
     }
 
     /// The directory of its incremental backups.
@@ -131,8 +137,16 @@ impl BackupName {
             is_encrypted: text.ends_with(".age"),
             tag: u64::from_str_radix(tag.strip_prefix('t')?, 16).ok()?,
         };
-        // Another spelling would name another object.
-        (name.to_string() == text && name.after() < Some(name.index())).then_some(name)
+
+        // Another spelling, such as a leading zero, would name another object.
+        if name.to_string() != text {
+            return None;
+        }
+        // Each step back along a chain must lower the index, or the chain could be a loop.
+        if name.after().is_some_and(|after| after >= name.index()) {
+            return None;
+        }
+        Some(name)
     }
 
     /// Its timeline, if it has one.
@@ -154,6 +168,11 @@ impl BackupName {
             BackupKind::Incremental { after } => Some(after),
             BackupKind::Manual | BackupKind::Full => None,
         }
+    }
+
+    /// Whether it holds only changes, and not the whole state.
+    pub(super) fn is_incremental(&self) -> bool {
+        matches!(self.kind, BackupKind::Incremental { .. })
     }
 
     /// Its time in the format of RFC 3339.

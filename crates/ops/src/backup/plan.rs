@@ -1,4 +1,12 @@
 //! Chooses what a restore takes, from a listing of the directory.
+//!
+//! A restore first chooses a timeline, and in it the [`Target`]: the backup with the wanted state.
+//! The [`RestorePlan`] is the chain that leads to that backup. A restore must never go back further
+//! than was asked without saying so. So it refuses if a missing or foreign object may hold a later
+//! state, and leaves the decision to the operator.
+//!
+//! The plan also gives the restored cluster's first revision, which must lie above every revision
+//! that clients may have seen.
 
 use std::str::FromStr;
 
@@ -16,6 +24,9 @@ const REVISIONS_PER_MS: u64 = 250;
 /// A count that is not this far above the backups' revisions shows a wrong clock. A right one gains
 /// as much in less time than a restore takes.
 const COUNT_LEAD_MIN: u64 = 100_000;
+
+/// How the refusal begins if the backups do not cover the revision or the time that was asked for.
+const NO_SUCH_MOMENT: &str = "no backup has that moment";
 
 /// The state to restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -84,16 +95,21 @@ impl FromStr for Moment {
     type Err = BackupError;
 
     fn from_str(text: &str) -> Result<Moment, BackupError> {
-        let time = DateTime::parse_from_rfc3339(text).ok();
-        match (text.parse(), time.and_then(|time| time.timestamp_millis().try_into().ok())) {
-            _ if text == "newest" => Ok(Moment::Newest),
-            (Ok(revision), _) => Ok(Moment::Revision(revision)),
-            (_, Some(time_ms)) => Ok(Moment::Time(time_ms)),
-            _ => Err(BackupError::Setting(
-                "write newest, a revision, or a time with its zone, such as 2027-01-31T10:41:00Z"
-                    .to_owned(),
-            )),
+        if text == "newest" {
+            return Ok(Moment::Newest);
         }
+        if let Ok(revision) = text.parse() {
+            return Ok(Moment::Revision(revision));
+        }
+        if let Ok(time) = DateTime::parse_from_rfc3339(text)
+            && let Ok(time_ms) = time.timestamp_millis().try_into()
+        {
+            return Ok(Moment::Time(time_ms));
+        }
+        Err(BackupError::Setting(
+            "write newest, a revision, or a time with its zone, such as 2027-01-31T10:41:00Z"
+                .to_owned(),
+        ))
     }
 }
 
@@ -116,40 +132,58 @@ impl Target {
             },
         };
 
-        // Whatever hides a later state must be told. A revision names its state exactly.
-        let may_be_wanted = |name: &BackupName| {
-            let is_in_scope = named.is_none() || name.timeline() == named;
-            let is_exact = matches!(moment, Moment::Revision(_));
-            is_in_scope && !is_exact && moment.includes(*name) && target.lacks(&catalog, *name)
-        };
-        let foreign = catalog.foreign.iter().copied().rfind(may_be_wanted);
-        let lost = catalog.lost().find(may_be_wanted);
-        let unfinished = catalog.leftovers.iter().find(|(_, backup)| may_be_wanted(&backup.name));
-        if let Some(name) = foreign {
-            target.refusal = Some(BackupError::Foreign(name.to_string()));
-        } else if let Some(name) = lost {
-            let problem = "is missing; bring it back, or move its manifest away too";
-            target.refusal = Some(BackupError::damaged(name, problem));
-        } else if let Some((object, _)) = unfinished {
-            target.plan.warnings.push(format!("{object} is newer, but its upload has not ended"));
+        // A revision names its state exactly, so no other object can be a better match.
+        if !matches!(moment, Moment::Revision(_)) {
+            target.check_for_later_states(&catalog, named, moment);
         }
-
         target.plan.revision_max = revision_max(&catalog);
         Ok(Some(target))
     }
 
-    /// Whether an object with this name would have a state that no usable backup has replaced.
-    fn lacks(&self, catalog: &Catalog, name: BackupName) -> bool {
+    /// Refuses the restore, or warns, if an unusable object seems to hold a state that is later
+    /// than the target and still within `moment`. If a timeline is `named`, only that one matters.
+    fn check_for_later_states(
+        &mut self,
+        catalog: &Catalog,
+        named: Option<TimelineId>,
+        moment: Moment,
+    ) {
+        let may_be_wanted = |name: &BackupName| {
+            let is_in_scope = named.is_none() || name.timeline() == named;
+            is_in_scope && moment.includes(*name) && self.would_lose(catalog, *name)
+        };
+        let foreign = catalog.foreign.iter().copied().rfind(may_be_wanted);
+        let lost = catalog.lost().find(may_be_wanted);
+        let unfinished = catalog.leftovers.iter().find(|(_, backup)| may_be_wanted(&backup.name));
+
+        if let Some(name) = foreign {
+            // It may be a real backup under a key that this restore lacks.
+            self.refusal = Some(BackupError::Foreign(name.to_string()));
+        } else if let Some(name) = lost {
+            // Its manifest shows that it once was complete.
+            let problem = "is missing; bring it back, or move its manifest away too";
+            self.refusal = Some(BackupError::damaged(name, problem));
+        } else if let Some((object, _)) = unfinished {
+            // It does not count as a backup, so a warning suffices.
+            self.plan.warnings.push(format!("{object} is newer, but its upload has not ended"));
+        }
+    }
+
+    /// Whether restoring the target would lose the state that a backup with this name has.
+    fn would_lose(&self, catalog: &Catalog, name: BackupName) -> bool {
         match name.position {
+            // Without a timeline, only the revisions can be compared.
             None => name.revision > self.last.name.revision,
             Some(position) if position.timeline == self.timeline.id => {
                 position.index > self.last.name.index()
             }
+            // Another timeline's state matters unless a restored cluster has succeeded it.
             Some(position) => !catalog.is_ended_at(position),
         }
     }
 
-    /// Takes the newest manual backup of a cluster without a schedule.
+    /// Takes the newest manual backup of a cluster without a schedule. `None` if the directory has
+    /// no trace of any backup.
     fn without_timeline(
         repository: &Repository,
         catalog: &Catalog,
@@ -189,45 +223,19 @@ impl Target {
         chosen: &Timeline,
         moment: Moment,
     ) -> Result<Target, BackupError> {
-        let is_reached = |backup: &Backup| moment.includes(backup.name);
-        let absent = || "no backup has that moment".to_owned();
-        let (timeline, at) =
-            std::iter::successors(Some(chosen), |child| catalog.timeline(child.parent()?.timeline))
-                .take(catalog.timelines.len())
-                .find_map(|found| Some((found, found.backups.iter().rposition(is_reached)?)))
-                .ok_or_else(|| {
-                    let (oldest, newest) = (chosen.backups[0].name, chosen.newest());
-                    BackupError::Setting(format!(
-                        "{}; the timeline goes from {} to {}",
-                        absent(),
-                        oldest.moment(),
-                        newest.moment()
-                    ))
-                })?;
-        let (reached, later) = (timeline.backups[at], &timeline.backups[at + 1..]);
-        let mut target = Target::at(timeline.clone(), reached);
+        let (timeline, at) = last_backup_within(catalog, chosen, moment)?;
+        let mut target = Target::at(timeline.clone(), timeline.backups[at]);
 
-        // The chain passes by the backups of operators and of former writers.
-        let leads_on =
-            |next: &&Backup| next.name.after().is_some_and(|after| after <= reached.name.index());
-        let best = |next: &Backup| timeline.at(next.name.index()).next().unwrap_or(*next);
-        let next = later.iter().find(leads_on).copied().or(later.first().map(best));
-        match (moment, next) {
-            (Moment::Revision(revision), _) if reached.name.revision < revision => {
-                match next.filter(|next| next.name.after().is_some()) {
-                    Some(next) => (target.last, target.plan.stop) = (next, Some(revision)),
-                    None => target.refusal = Some(BackupError::Setting(absent())),
-                }
-            }
-            // A missing backup may have been the last one by that time.
-            (Moment::Time(time_ms), Some(next))
-                if leads_on(&&next) || reached.name.taken_ms == time_ms => {}
-            (Moment::Time(_), Some(next)) => target.refusal = timeline.predecessor(next.name).err(),
-            (Moment::Time(_), None) => target
-                .warn("the timeline has no backup after that time, so this is its newest state"),
-            _ => {}
+        // The moment may lie between that backup and the next one.
+        let next = backup_after(timeline, at);
+        match moment {
+            Moment::Newest => {}
+            Moment::Revision(revision) => target.extend_to_revision(revision, next),
+            Moment::Time(time_ms) => target.check_is_last_by(time_ms, next),
         }
-        if !timeline.backups[..at].iter().all(is_reached) {
+
+        // The backups are in the order of their states, so all earlier ones should be included too.
+        if !timeline.backups[..at].iter().all(|earlier| moment.includes(earlier.name)) {
             target.warn("an older backup has a later time, so a clock was wrong; check the result");
         }
 
@@ -236,6 +244,36 @@ impl Target {
             _ => catalog.timelines.iter().any(|child| child.parent() == target.last.name.position),
         };
         Ok(target)
+    }
+
+    /// If `last` ends before `revision`, aims at the part of the `next` backup up to there.
+    fn extend_to_revision(&mut self, revision: u64, next: Option<Backup>) {
+        if self.last.name.revision >= revision {
+            return;
+        }
+
+        // Only an incremental backup can be applied in part.
+        match next {
+            Some(next) if next.name.is_incremental() => {
+                self.last = next;
+                self.plan.stop = Some(revision);
+            }
+            _ => self.refusal = Some(BackupError::Setting(NO_SUCH_MOMENT.to_owned())),
+        }
+    }
+
+    /// Refuses the restore if a backup is missing between `last` and `next`, because the missing
+    /// one may have been the last by `time_ms`.
+    fn check_is_last_by(&mut self, time_ms: u64, next: Option<Backup>) {
+        let Some(next) = next else {
+            self.warn("the timeline has no backup after that time, so this is its newest state");
+            return;
+        };
+
+        let is_exact = self.last.name.taken_ms == time_ms;
+        if !is_exact && !covers_changes_after(next, self.last) {
+            self.refusal = self.timeline.predecessor(next.name).err();
+        }
     }
 
     fn warn(&mut self, warning: &str) {
@@ -247,6 +285,49 @@ impl Target {
         let Chain { full, incrementals } = self.timeline.chain(last)?;
         Ok(RestorePlan { full: full.name.to_string(), incrementals, ..self.plan.clone() })
     }
+}
+
+/// Finds the last backup that lies within `moment`, in `chosen` or else in its nearest ancestor
+/// that has one. Returns that timeline, and the backup's offset in its `backups`.
+fn last_backup_within<'a>(
+    catalog: &'a Catalog,
+    chosen: &'a Timeline,
+    moment: Moment,
+) -> Result<(&'a Timeline, usize), BackupError> {
+    // The limit ends the search even if the manifests name their parents in a circle.
+    let ancestry =
+        std::iter::successors(Some(chosen), |child| catalog.timeline(child.parent()?.timeline));
+    for timeline in ancestry.take(catalog.timelines.len()) {
+        if let Some(at) = timeline.backups.iter().rposition(|backup| moment.includes(backup.name)) {
+            return Ok((timeline, at));
+        }
+    }
+
+    let oldest = chosen.backups[0].name.moment();
+    let newest = chosen.newest().moment();
+    Err(BackupError::Setting(format!(
+        "{NO_SUCH_MOMENT}; the timeline goes from {oldest} to {newest}"
+    )))
+}
+
+/// The backup that follows `timeline.backups[at]`; `None` if that is the last one.
+fn backup_after(timeline: &Timeline, at: usize) -> Option<Backup> {
+    // The chain passes by the backups of operators and of former writers, so the incremental backup
+    // with the next changes need not be the next in the list.
+    let later = &timeline.backups[at + 1..];
+    if let Some(next) = later.iter().find(|next| covers_changes_after(**next, timeline.backups[at]))
+    {
+        return Some(*next);
+    }
+
+    // The chain ends here, so take the best backup of the next state that has any.
+    let next = *later.first()?;
+    Some(timeline.best_at(next.name.index()).unwrap_or(next))
+}
+
+/// Whether `later` is an incremental backup that begins at or before the state of `earlier`.
+fn covers_changes_after(later: Backup, earlier: Backup) -> bool {
+    later.name.after().is_some_and(|after| after <= earlier.name.index())
 }
 
 /// The timeline that is `named`, or else the only active one. `None` if the directory has none.
@@ -271,7 +352,8 @@ fn chosen_timeline<'a>(
         ([], _) => Err(BackupError::Setting(format!(
             "{location} leads to no timeline; check the key, and see 'jangada snapshot list'"
         ))),
-        // A cluster without a schedule may have gone on from that timeline.
+        // A manual backup is ahead of the only timeline. A cluster without a schedule may have gone
+        // on from that timeline, so the operator has to choose.
         ([only], Some(saved))
             if named.is_none() && saved.name.revision > only.newest().revision =>
         {
@@ -300,8 +382,11 @@ impl RestorePlan {
         if let Some(plan) = RestorePlan::of_object(repository, moment)? {
             return Ok(Some(plan));
         }
-        let Some(mut target) = Target::of(repository, moment)? else { return Ok(None) };
-        target.refusal.take().map_or_else(|| target.plan_for(target.last).map(Some), Err)
+        let Some(target) = Target::of(repository, moment)? else { return Ok(None) };
+        if let Some(refusal) = target.refusal {
+            return Err(refusal);
+        }
+        target.plan_for(target.last).map(Some)
     }
 
     /// The plan for a location that names one full backup; `None` for any other.
@@ -310,8 +395,11 @@ impl RestorePlan {
         moment: Moment,
     ) -> Result<Option<RestorePlan>, BackupError> {
         let location = repository.location();
-        let object = location.object().filter(|object| TimelineId::parse(object).is_none());
-        let Some(object) = object else { return Ok(None) };
+        let Some(object) = location.object() else { return Ok(None) };
+        if TimelineId::parse(object).is_some() {
+            return Ok(None);
+        }
+
         let refuse = |problem| Err(BackupError::Setting(format!("{location} {problem}")));
         if moment != Moment::Newest {
             return refuse(
@@ -322,7 +410,7 @@ impl RestorePlan {
             return refuse("does not exist; the URL of a directory ends in /");
         }
 
-        // The credentials may allow no more than to read this object.
+        // A listing that fails is no error, because the credentials may allow only this object.
         let revision_max = Catalog::of(repository).map_or(0, |catalog| revision_max(&catalog));
         Ok(Some(RestorePlan { full: object.to_owned(), revision_max, ..RestorePlan::default() }))
     }
@@ -339,29 +427,40 @@ impl RestorePlan {
         self.incrementals.last().map(|last| last.name).or_else(|| BackupName::parse(&self.full))
     }
 
-    /// The least first revision of members that are restored one by one, each with `bump` added to
-    /// the backup's revision. They must agree on it, so it hardly depends on what the old cluster
-    /// uploads meanwhile, and is 0 where that addition leaves room enough.
+    /// A lower bound for the first revision of members that are restored one by one; 0 if they need
+    /// none.
+    ///
+    /// Each member adds `bump` to the backup's revision. That is too little if the directory has
+    /// far higher revisions, as after a restore to an old moment. The members must all get the same
+    /// bound although the old cluster may go on uploading, so it is a multiple of `bump`. For
+    /// example, with a bump of 1,000, a highest revision of 5,020 or 5,030 gives 7,000.
     #[must_use]
     pub fn common_revision(&self, bump: u64) -> u64 {
-        let own = self.stop.or(self.last().map(|last| last.revision)).unwrap_or(0);
-        match self.revision_max.checked_div(bump) {
-            Some(bumps) if self.revision_max.saturating_sub(own) > bump / 2 => {
-                bumps.saturating_add(2).saturating_mul(bump)
-            }
-            _ => 0,
+        if bump == 0 {
+            return 0;
         }
+
+        // The bump alone leaves at least half of itself as room above all known revisions.
+        let own = self.stop.or(self.last().map(|last| last.revision)).unwrap_or(0);
+        if self.revision_max.saturating_sub(own) <= bump / 2 {
+            return 0;
+        }
+
+        // The first multiple that is more than one whole bump above the highest revision.
+        (self.revision_max / bump).saturating_add(2).saturating_mul(bump)
     }
 
     /// A first revision for the restored cluster: the [`revision_limit`] of the present time. If
-    /// the directory shows that the clock is or was wrong, it is at least `bump` above all in
-    /// there.
+    /// the directory shows that the clock is or was wrong, it is at least `bump` above every
+    /// revision there.
     #[must_use]
     pub fn fresh_revision(&self, bump: u64, unix_ms: u64) -> u64 {
         let limit = revision_limit(unix_ms);
         if limit >= self.revision_max.saturating_add(COUNT_LEAD_MIN) {
             return limit;
         }
+
+        // The clock cannot be trusted, so add as many whole bumps to its count as it takes.
         let lacking = self.revision_max.saturating_add(bump).saturating_sub(limit);
         limit.saturating_add(lacking.div_ceil(bump).saturating_mul(bump))
     }
@@ -371,7 +470,10 @@ impl std::fmt::Display for RestorePlan {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.full)?;
         let Some(last) = self.incrementals.last() else { return Ok(()) };
-        let end = self.stop.map_or_else(|| last.name.moment(), |stop| format!("revision {stop}"));
+        let end = match self.stop {
+            Some(stop) => format!("revision {stop}"),
+            None => last.name.moment(),
+        };
         write!(f, " and {} incremental backups, up to {end}", self.incrementals.len())
     }
 }

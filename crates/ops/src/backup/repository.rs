@@ -129,7 +129,8 @@ impl Repository {
         BackupName { tag: self.tags(name).next().expect("a key has a secret"), ..name }
     }
 
-    /// Whether somebody with this repository's key, or like it without one, has made up `name`.
+    /// Whether the tag in `name` was computed with this repository's key. For a repository without
+    /// a key, that means with the empty secret.
     pub(super) fn is_own(&self, name: BackupName) -> bool {
         self.tags(name).any(|tag| tag == name.tag)
     }
@@ -165,10 +166,11 @@ impl Repository {
             let checksum = self.decode(name, &mut self.download(name)?, &mut io::sink())?;
             check_checksum(name, checksum == sent.checksum)
         };
-        self.put_full(name, (lineage, None), Box::new(produce), read_back).map(drop)
+        self.put_full(name, lineage, None, Box::new(produce), read_back).map(drop)
     }
 
-    /// Credentials that may only write show no backup.
+    /// Whether the directory has an encrypted full backup. A listing that fails counts as empty,
+    /// because the credentials may allow only writing.
     fn has_encrypted_backups(&self) -> bool {
         let objects = self.bucket.list("", "").unwrap_or_default();
         let mut names = objects.iter().filter_map(|(object, _)| BackupName::parse(object));
@@ -180,16 +182,19 @@ impl Repository {
     pub(super) fn put_full(
         &self,
         name: &str,
-        (lineage, digest): (&Lineage, Option<Digest>),
+        lineage: &Lineage,
+        digest: Option<Digest>,
         produce: Produce<'_>,
         accept: impl FnOnce(&Sent) -> Result<(), BackupError>,
     ) -> Result<(u64, Digest), BackupError> {
+        // A put may store the object although it fails, so try to delete it after any error.
         let upload = || {
             let sent = self.upload(name, produce, |_| String::new())?;
             accept(&sent).map(|()| sent)
         };
         let Sent { checksum, bytes } = upload().inspect_err(|_| drop(self.bucket.delete(name)))?;
 
+        // The manifest makes the backup count. Its seal covers all of its other lines.
         let digest = digest.unwrap_or_else(|| Digest(checksum.clone()));
         let text = format!(
             "{checksum}  {name}\n{BYTES_PREFIX}{bytes}\n{DIGEST_PREFIX}{}\n{LINEAGE_PREFIX}{}\n",
@@ -218,11 +223,14 @@ impl Repository {
         Ok(manifest.digest)
     }
 
-    /// An operator may name a snapshot file from elsewhere, which has only its own checksum.
+    /// Fails unless the full backup `name` may be restored without a valid manifest.
     fn check_may_lack_manifest(&self, name: &str) -> Result<(), BackupError> {
+        // Only an object that the operator has named may be a snapshot file from elsewhere, which
+        // has just its own checksum.
         if self.location.object() != Some(name) {
             return Err(BackupError::damaged(name, "has no valid manifest"));
         }
+        // Whoever has a key expects authentic backups, and anybody could have written this one.
         if self.encrypts() && !self.allows_unauthenticated {
             return Err(BackupError::NotAuthentic(name.to_owned()));
         }
@@ -264,12 +272,15 @@ impl Repository {
         Ok(digest)
     }
 
-    /// Returns the digest of an incremental backup, and the link to its predecessor.
+    /// Writes the changes in an incremental backup to `out`, and checks its seal. Returns its
+    /// digest, and the link to its predecessor. After an error, `out` must not be used.
     pub(super) fn read_incremental(
         &self,
         backup: Backup,
         out: &mut dyn Write,
     ) -> Result<(Digest, Link), BackupError> {
+        // The object has the link on its first line, then the changes, and then the seal. The seal
+        // is not encrypted, so the decoding must stop before it.
         let name = backup.name.to_string();
         let mut stored = self.download(&name)?.take(backup.bytes.saturating_sub(SEAL_BYTES));
         let mut content = FirstLine { line: Vec::new(), is_complete: false, rest: out };
@@ -303,7 +314,8 @@ impl Repository {
         Ok(Manifest::parse(name, text))
     }
 
-    /// Fails if the directory has no trace of a `full` backup that it once had.
+    /// Fails if the directory has no trace of a `full` backup that it once had. It is then taken
+    /// for another directory, such as the one beneath a share that is no longer mounted.
     pub(super) fn check_directory(&self, full: BackupName) -> Result<(), BackupError> {
         let has = |ending| self.bucket.contains(&format!("{full}{ending}"));
         if has("")? || has(MANIFEST_ENDING)? { Ok(()) } else { Err(BackupError::WrongDirectory) }
@@ -311,7 +323,7 @@ impl Repository {
 
     /// Deletes a backup. Its manifest goes first, so that half of it never counts.
     pub(super) fn delete(&self, name: BackupName) -> io::Result<()> {
-        if name.after().is_none() {
+        if !name.is_incremental() {
             self.bucket.delete(&format!("{name}{MANIFEST_ENDING}"))?;
         }
         self.bucket.delete(&name.to_string())
@@ -344,27 +356,36 @@ impl Repository {
         stored.ok_or_else(|| BackupError::damaged(name, "is missing"))
     }
 
-    /// Writes the content of an object to `out`, and returns the checksum of its stored form.
+    /// Writes the content of an object to `out`, decrypted if need be, and returns the checksum of
+    /// its stored form.
     fn decode(
         &self,
         name: &str,
         stored: &mut dyn Read,
         out: &mut dyn Write,
     ) -> Result<String, BackupError> {
-        let (mut stored, mut start) = (Summed::new(stored), Vec::new());
+        // The first bytes tell whether the object is encrypted.
+        let mut stored = Summed::new(stored);
+        let mut start = Vec::new();
         let mut magic = (&mut stored).take(ENCRYPTED_MAGIC.len() as u64);
         magic.read_to_end(&mut start).map_err(unreadable(name))?;
+        let is_encrypted = start == ENCRYPTED_MAGIC;
 
+        // Put those bytes back in front of the rest, and copy the whole.
         let mut whole = BufReader::with_capacity(BUFFER_BYTES, start.as_slice().chain(&mut stored));
-        let content = match &self.key {
-            _ if start != ENCRYPTED_MAGIC => Ok(Box::new(&mut whole) as Box<dyn Read>),
-            Some(Key(cipher)) => cipher.decrypt(&mut whole),
-            None => return Err(BackupError::Encrypted(name.to_owned())),
+        let content = if is_encrypted {
+            let Some(Key(cipher)) = &self.key else {
+                return Err(BackupError::Encrypted(name.to_owned()));
+            };
+            cipher.decrypt(&mut whole)
+        } else {
+            Ok(Box::new(&mut whole) as Box<dyn Read>)
         };
         let copied = content.map_err(CopyError::Read).and_then(|content| copy(content, out));
         drop(whole);
 
-        // A cipher passes on the errors of the store, which say nothing about the object.
+        // A failed read means damage only if the cipher has failed. But a cipher also passes on the
+        // errors of the store, which say nothing about the object.
         match copied {
             Ok(()) => Ok(stored.checksum()),
             Err(CopyError::Write(error)) => Err(error.into()),
@@ -377,12 +398,16 @@ impl Repository {
 
     /// The HMACs of `text` under each secret, of which the first is that for new backups.
     fn signatures(&self, text: String) -> impl Iterator<Item = hmac::Tag> {
-        let secrets = self.key.as_ref().map_or(vec![""], |Key(cipher)| cipher.secrets());
+        let secrets = match &self.key {
+            Some(Key(cipher)) => cipher.secrets(),
+            None => vec![""],
+        };
         secrets.into_iter().map(move |secret| {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), text.as_bytes())
         })
     }
 
+    /// The tag that `name` would have under each secret: the first 64 bits of an HMAC of the rest.
     fn tags(&self, name: BackupName) -> impl Iterator<Item = u64> {
         self.signatures(format!("name {}", BackupName { tag: 0, ..name })).map(|signature| {
             u64::from_be_bytes(*signature.as_ref().first_chunk().expect("it has 32 bytes"))
@@ -397,7 +422,8 @@ impl Repository {
         self.seals(text).next().expect("a key has a secret")
     }
 
-    /// Compares digests, so that the time taken tells nothing of the right seal.
+    /// Whether `seal` is that of `text` under any of the secrets. It compares the seals' digests,
+    /// so that the time taken tells nothing of the right seal.
     fn is_seal(&self, seal: &[u8], text: &str) -> bool {
         let digest = |bytes: &[u8]| ring::digest::digest(&SHA256, bytes);
         self.seals(text).any(|right| digest(right.as_bytes()).as_ref() == digest(seal).as_ref())
@@ -419,7 +445,7 @@ impl Manifest {
 }
 
 pub(super) fn check_checksum(name: &str, is_right: bool) -> Result<(), BackupError> {
-    is_right.then_some(()).ok_or_else(|| BackupError::damaged(name, "differs from its checksum"))
+    if is_right { Ok(()) } else { Err(BackupError::damaged(name, "differs from its checksum")) }
 }
 
 fn unreadable(name: &str) -> impl Fn(io::Error) -> BackupError {
@@ -458,6 +484,8 @@ impl Write for FirstLine<'_> {
         if self.is_complete {
             return self.rest.write(bytes);
         }
+
+        // Take the bytes up to the end of the line. The caller comes back with the others.
         let end = bytes.iter().position(|byte| *byte == b'\n');
         let count = end.map_or(bytes.len(), |end| end + 1);
         self.line.extend(bytes[..count].iter().take(LINK_BYTES_MAX - self.line.len()));
@@ -475,6 +503,7 @@ struct Summed<T> {
     inner: T,
     sum: Context,
     bytes: u64,
+    /// Whether a read of `inner` has failed.
     has_failed: bool,
 }
 

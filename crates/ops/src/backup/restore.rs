@@ -30,10 +30,14 @@ pub fn restore<T>(
             attempt(&plan).map_err(|cause| with_alternative(repository, &plan, cause))?;
         return Ok(Some((plan, restored)));
     }
-    let target = Target::of(repository, moment)?;
-    target.map(|target| restore_target(repository, target, moment, attempt)).transpose()
+
+    let Some(target) = Target::of(repository, moment)? else { return Ok(None) };
+    restore_target(repository, target, moment, attempt).map(Some)
 }
 
+/// Restores `target` with `attempt`, by another chain if the first one is damaged. Returns the plan
+/// that has worked. If there is none, or the target has a refusal, the error names the newest state
+/// that can be restored instead.
 pub(super) fn restore_target<T>(
     repository: &Repository,
     mut target: Target,
@@ -41,6 +45,8 @@ pub(super) fn restore_target<T>(
     mut attempt: impl FnMut(&RestorePlan) -> Result<T, BackupError>,
 ) -> Result<(RestorePlan, T), BackupError> {
     let mut carry_out = |plan: RestorePlan| attempt(&plan).map(|restored| (plan, restored));
+
+    // Try the chain that the names suggest. Unless it is damaged, its result is final.
     let is_refused = target.refusal.is_some();
     let mut cause = match target.refusal.take() {
         Some(refusal) => refusal,
@@ -50,30 +56,23 @@ pub(super) fn restore_target<T>(
         },
     };
 
-    // A revision within an incremental backup cannot be had from a later full backup.
-    let (wanted, stop) = (target.last.name, target.plan.stop);
-    target.timeline.backups.retain(|Backup { name, .. }| {
-        let is_too_late = stop.is_some_and(|stop| name.after().is_none() && name.revision > stop);
-        name.index() <= wanted.index() && !is_too_late
-    });
-
-    // An intact object may still fail to apply. Each round leaves out one more, so this ends.
-    let mut search = Search { repository, read: BTreeMap::new(), damage: Vec::new() };
+    // Search the other backups for an intact chain. An object with the right checksum may still
+    // fail to apply. The next round then leaves that object out too, so the loop ends.
+    leave_out_later_states(&mut target);
+    let mut search = Search::new(repository);
     loop {
         search.leave_out(&mut target.timeline, &cause);
         let newest = search.newest_intact(&mut target.timeline)?;
-        let has_wanted_state = |Backup { name, .. }: &Backup| {
-            (name.position.is_some() && name.position == wanted.position)
-                || moment == Moment::Revision(name.revision)
-        };
-        let Some(last) = newest.filter(|last| !is_refused && has_wanted_state(last)) else {
-            // The first damage that was met may be one that the chain gets around.
-            let blocking = search.damage.into_iter().max_by_key(damaged_name);
-            let is_later = |other: &BackupError| {
-                damaged_name(&cause).is_some_and(|first| Some(first) < damaged_name(other))
-            };
-            let cause = blocking.filter(|other| !is_refused && is_later(other)).unwrap_or(cause);
-            return Err(unrestorable(cause, newest.map(|newest| newest.name)));
+        let alternative = newest.map(|newest| newest.name);
+
+        // After a refusal, the search only serves to advise the operator.
+        if is_refused {
+            return Err(unrestorable(cause, alternative));
+        }
+        // To go back further than was asked is the operator's decision.
+        let last = match newest {
+            Some(last) if has_wanted_state(last.name, &target, moment) => last,
+            _ => return Err(unrestorable(search.newest_damage(cause), alternative)),
         };
 
         let bypassed = search.damage.iter().map(BackupError::to_string).collect();
@@ -85,6 +84,25 @@ pub(super) fn restore_target<T>(
     }
 }
 
+/// Removes the backups from the target's timeline that would restore a later state than is wanted.
+fn leave_out_later_states(target: &mut Target) {
+    let wanted_index = target.last.name.index();
+    target.timeline.backups.retain(|backup| backup.name.index() <= wanted_index);
+
+    // The restore is to stop within an incremental backup. A full backup of the same state cannot
+    // replace that, because it cannot be applied in part.
+    if let Some(stop) = target.plan.stop {
+        let may_serve = |name: BackupName| name.is_incremental() || name.revision <= stop;
+        target.timeline.backups.retain(|backup| may_serve(backup.name));
+    }
+}
+
+/// Whether the backup `name` has the state of the target, or just the revision that was asked for.
+fn has_wanted_state(name: BackupName, target: &Target, moment: Moment) -> bool {
+    let is_same_state = name.position.is_some() && name.position == target.last.name.position;
+    is_same_state || moment == Moment::Revision(name.revision)
+}
+
 /// Adds what else the directory offers to the failure of the one backup that an operator has named.
 fn with_alternative(
     repository: &Repository,
@@ -94,13 +112,13 @@ fn with_alternative(
     if !cause.is_damage() && !matches!(cause, BackupError::NotAuthentic(_)) {
         return cause;
     }
+
+    // The advice is optional, so any failure to find it leaves the error as it is.
     let newest = || {
         let directory = repository.whole_directory();
-        let mut timeline =
-            Catalog::of(&directory).ok()?.timeline(plan.last()?.timeline()?)?.clone();
-        let mut search =
-            Search { repository: &directory, read: BTreeMap::new(), damage: Vec::new() };
-        search.newest_intact(&mut timeline).ok()?
+        let catalog = Catalog::of(&directory).ok()?;
+        let mut timeline = catalog.timeline(plan.last()?.timeline()?)?.clone();
+        Search::new(&directory).newest_intact(&mut timeline).ok()?
     };
     match newest() {
         Some(newest) => unrestorable(cause, Some(newest.name)),
@@ -108,6 +126,7 @@ fn with_alternative(
     }
 }
 
+/// Adds advice to `cause` on how to restore the `newest` intact backup instead.
 fn unrestorable(cause: BackupError, newest: Option<BackupName>) -> BackupError {
     const INTRODUCTION: &str = "the newest point that can be restored instead is";
     let advice = match newest {
@@ -121,11 +140,13 @@ fn unrestorable(cause: BackupError, newest: Option<BackupName>) -> BackupError {
     BackupError::Unrestorable { cause: Box::new(cause), newest, advice }
 }
 
+/// The backup that `error` blames, if it names one.
 fn damaged_name(error: &BackupError) -> Option<BackupName> {
     let BackupError::Damaged { name, .. } = error else { return None };
     BackupName::parse(name)
 }
 
+/// Whether `error` blames a backup that `timeline` still has.
 fn names_one_of(timeline: &Timeline, error: &BackupError) -> bool {
     damaged_name(error).is_some_and(|name| timeline.backups.iter().any(|own| own.name == name))
 }
@@ -133,18 +154,32 @@ fn names_one_of(timeline: &Timeline, error: &BackupError) -> bool {
 /// A search for an intact chain, which reads each object at most once.
 struct Search<'a> {
     repository: &'a Repository,
-    /// The digest of each intact backup, and that of the state which it continues.
-    read: BTreeMap<BackupName, (Digest, Option<Digest>)>,
+    /// The backups that were read, and are intact.
+    read: BTreeMap<BackupName, Digests>,
+    /// What is wrong with each backup that was found to be damaged.
     damage: Vec<BackupError>,
 }
 
+/// The states that an intact backup connects.
+#[derive(Clone)]
+struct Digests {
+    /// The state that it restores.
+    own: Digest,
+    /// The state that it continues; `None` for a full backup.
+    parent: Option<Digest>,
+}
+
 impl Search<'_> {
+    fn new(repository: &Repository) -> Search<'_> {
+        Search { repository, read: BTreeMap::new(), damage: Vec::new() }
+    }
+
     /// Returns the newest backup whose whole chain is intact. It removes unusable backups from the
     /// timeline, so that [`Timeline::chain`] then gives that chain.
     fn newest_intact(&mut self, timeline: &mut Timeline) -> Result<Option<Backup>, BackupError> {
         loop {
-            let spans = timeline.chains();
-            let Some(last) = spans.iter().flat_map(super::Chain::backups).max() else {
+            let chains = timeline.chains();
+            let Some(last) = chains.iter().flat_map(super::Chain::backups).max() else {
                 return Ok(None);
             };
             match self.first_unusable(timeline, last)? {
@@ -154,54 +189,76 @@ impl Search<'_> {
         }
     }
 
-    /// Reads the chain of `last` from its start, and returns a backup that it must do without.
+    /// Reads the chain of `last` from its start, and returns a backup that the search must do
+    /// without. `None` if the whole chain is intact.
     fn first_unusable(
         &mut self,
         timeline: &Timeline,
         last: Backup,
     ) -> Result<Option<BackupName>, BackupError> {
-        // The best backup of a state may lack a predecessor that another one does not need.
+        // The best backup of a state may lack a predecessor that another one does not need. So walk
+        // back to the backup whose predecessor is missing, and give up only that one.
         let Ok(chain) = timeline.chain(last) else {
-            let links = std::iter::successors(Some(last), |backup| {
-                timeline.predecessor(backup.name).ok().flatten()
-            });
-            return Ok(links.last().map(|orphan| orphan.name));
+            let mut orphan = last;
+            while let Ok(Some(predecessor)) = timeline.predecessor(orphan.name) {
+                orphan = predecessor;
+            }
+            return Ok(Some(orphan.name));
         };
 
         let mut before: Option<(BackupName, Digest)> = None;
         for backup in chain.backups() {
-            let Some((digest, parent)) = self.digests(backup)? else {
+            let Some(digests) = self.digests(backup)? else {
                 return Ok(Some(backup.name));
             };
-            if let Some((predecessor, _)) = before.filter(|(_, own)| parent.as_ref() != Some(own)) {
-                // Two members may have uploaded the same index, and only one was continued.
+
+            // Both backups are intact, but this one may continue another state. Two members may
+            // have uploaded the predecessor's index, and then the other upload gets its turn.
+            if let Some((predecessor, state)) = &before
+                && digests.parent.as_ref() != Some(state)
+            {
                 let has_twin = timeline.at(predecessor.index()).count() > 1;
-                return Ok(Some(if has_twin { predecessor } else { backup.name }));
+                return Ok(Some(if has_twin { *predecessor } else { backup.name }));
             }
-            before = Some((backup.name, digest));
+            before = Some((backup.name, digests.own));
         }
         Ok(None)
     }
 
     /// Reads a backup, unless that was done before. `None` if it is damaged.
-    fn digests(&mut self, backup: Backup) -> Result<Option<(Digest, Option<Digest>)>, BackupError> {
+    fn digests(&mut self, backup: Backup) -> Result<Option<Digests>, BackupError> {
         if let Some(known) = self.read.get(&backup.name) {
             return Ok(Some(known.clone()));
         }
 
-        let (repository, sink) = (self.repository, &mut io::sink());
-        let read = match backup.name.after() {
-            None => repository.get_full(&backup.name.to_string(), sink).map(|own| (own, None)),
-            Some(_) => (repository.read_incremental(backup, sink))
-                .map(|(own, parent)| (own, Some(parent.digest))),
+        let read = if backup.name.is_incremental() {
+            let read = self.repository.read_incremental(backup, &mut io::sink());
+            read.map(|(own, parent)| Digests { own, parent: Some(parent.digest) })
+        } else {
+            let read = self.repository.get_full(&backup.name.to_string(), &mut io::sink());
+            read.map(|own| Digests { own, parent: None })
         };
+
         match read {
-            Ok(digests) => Ok(Some(self.read.entry(backup.name).or_insert(digests).clone())),
+            Ok(digests) => {
+                self.read.insert(backup.name, digests.clone());
+                Ok(Some(digests))
+            }
             Err(error) if error.is_damage() => {
                 self.damage.push(error);
                 Ok(None)
             }
             Err(error) => Err(error),
+        }
+    }
+
+    /// Chooses the error to report. An attempt has failed with `cause`, but another chain may get
+    /// around that backup. So damage in a newer backup is reported instead, if there is any.
+    fn newest_damage(self, cause: BackupError) -> BackupError {
+        let Some(blamed) = damaged_name(&cause) else { return cause };
+        match self.damage.into_iter().max_by_key(damaged_name) {
+            Some(newest) if damaged_name(&newest).is_some_and(|name| name > blamed) => newest,
+            _ => cause,
         }
     }
 

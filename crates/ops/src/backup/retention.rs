@@ -31,7 +31,8 @@ impl Retention {
         let catalog = Catalog::since(repository, lineage.position_at(0))?;
         let Some(own) = newest.timeline().and_then(|id| catalog.timeline(id)) else { return Ok(0) };
 
-        // Names suffice to see that nothing has expired. But only an intact backup displaces one.
+        // The names suffice to see that nothing has expired. But before anything is deleted, read
+        // the manifests, so that an emptied or forged backup does not displace a good one.
         let scheduled = own.fulls().filter(|full| full.name.kind == BackupKind::Full);
         let mut fulls: Vec<Backup> = scheduled.copied().collect();
         if !self.expired(own, &fulls, lineage).is_empty() {
@@ -39,6 +40,8 @@ impl Retention {
         }
         let undeleted = delete_all(repository, &self.expired(own, &fulls, lineage));
 
+        // Remove what failed uploads and deletions have left. An object from the newest full
+        // backup's state on stays, because its upload may still be running.
         for (object, Backup { name, .. }) in &catalog.leftovers {
             let is_own = name.kind != BackupKind::Manual && name.timeline() == Some(own.id);
             if is_own && name.index() < newest.index() {
@@ -56,9 +59,15 @@ impl Retention {
         if let Some(full) = &lineage.full {
             kept.extend(self.kept(timeline, fulls, full.name, u64::MAX));
         }
+
+        // Counted back from the newest verified full backup, the backups stay up to the last one
+        // that is known to restore. Damage withdraws that knowledge, and they then stay up to the
+        // break, because they once were intact.
         if let Some(full) = &lineage.verified_full {
-            // After damage, nothing is known but that the earlier backups once were intact.
-            let end = lineage.verified.as_ref().map_or(lineage.broken_at, |last| last.name.index());
+            let end = match &lineage.verified {
+                Some(last) => last.name.index(),
+                None => lineage.broken_at,
+            };
             kept.extend(self.kept(timeline, fulls, full.name, end.max(full.name.index())));
         }
 
@@ -66,7 +75,9 @@ impl Retention {
         names.filter(|name| name.kind != BackupKind::Manual && !kept.contains(name)).collect()
     }
 
-    /// The backups up to the index `end` that stay, if the rules count back from `newest`.
+    /// The backups that stay if the rules count back from the full backup `newest`: the daily full
+    /// backups, every backup from the oldest of the `last` full backups up to the index `end`, and
+    /// all that those build on. `fulls` are the full backups that count, the newest first.
     fn kept(
         self,
         timeline: &Timeline,
@@ -75,39 +86,55 @@ impl Retention {
         end: u64,
     ) -> Vec<BackupName> {
         let counted = fulls.iter().map(|full| full.name).filter(|full| *full <= newest);
-        let start = counted.clone().nth(self.last.max(1) - 1).map_or(0, |oldest| oldest.index());
+        let start = match counted.clone().nth(self.last.max(1) - 1) {
+            Some(oldest) => oldest.index(),
+            // There are fewer full backups than are to stay.
+            None => 0,
+        };
         let mut kept = self.last_of_each_day(counted, newest);
 
-        // A backup may build on one from before `start`, if its writer did not know of that one.
+        // An incremental backup may build on one from before `start`, if its writer did not know of
+        // the full backup there. So go from the newest backup to the oldest, and collect the states
+        // that the kept ones need. A state that has a full backup needs no earlier one.
         let mut needed = BTreeSet::new();
-        let has_full: BTreeSet<_> = fulls.iter().map(|full| full.name.index()).collect();
+        let full_indexes: BTreeSet<_> = fulls.iter().map(|full| full.name.index()).collect();
         for Backup { name, .. } in timeline.backups.iter().rev() {
             let index = name.index();
             if !(start..=end).contains(&index) && !needed.contains(&index) {
                 continue;
             }
             kept.push(*name);
-            if !has_full.contains(&index) {
-                needed.extend(name.after());
+            if let Some(predecessor) = name.after()
+                && !full_indexes.contains(&index)
+            {
+                needed.insert(predecessor);
             }
         }
         kept
     }
 
+    /// The last full backup of each of the latest `daily` days. `fulls` begin with the newest.
     fn last_of_each_day(
         self,
         fulls: impl Iterator<Item = BackupName>,
         newest: BackupName,
     ) -> Vec<BackupName> {
-        // Days after today were written by a wrong clock, or today was. Neither displaces the
-        // other.
-        let mut days = [BTreeSet::new(), BTreeSet::new()];
-        let is_last_of_a_day = |full: &BackupName| {
+        // If an older backup has a later day than `newest`, one of the two clocks was wrong, and
+        // nobody knows which. So such days are counted apart, and neither kind displaces the other.
+        let today = newest.taken_ms / DAY_MS;
+        let mut past_days = BTreeSet::new();
+        let mut future_days = BTreeSet::new();
+
+        let mut kept = Vec::new();
+        for full in fulls {
             let day = full.taken_ms / DAY_MS;
-            let days = &mut days[usize::from(day > newest.taken_ms / DAY_MS)];
-            days.len() < self.daily && days.insert(day)
-        };
-        fulls.filter(is_last_of_a_day).collect()
+            let days = if day > today { &mut future_days } else { &mut past_days };
+            if days.len() < self.daily && !days.contains(&day) {
+                days.insert(day);
+                kept.push(full);
+            }
+        }
+        kept
     }
 }
 
@@ -116,16 +143,22 @@ fn with_valid_manifest(repository: &Repository, fulls: Vec<Backup>) -> io::Resul
     let mut valid = Vec::new();
     for full in fulls {
         let manifest = repository.manifest(&full.name.to_string())?;
-        valid.extend(manifest.filter(|manifest| manifest.bytes == full.bytes).map(|_| full));
+        if manifest.is_some_and(|manifest| manifest.bytes == full.bytes) {
+            valid.push(full);
+        }
     }
     Ok(valid)
 }
 
 /// Deletes backups, and goes on after one that is locked. Returns how many are left.
 fn delete_all(repository: &Repository, expired: &[BackupName]) -> usize {
-    let (mut left, mut refusals, mut last_error) = (expired.len(), 0, None);
+    let mut left = expired.len();
+    let mut refusals = 0;
+    let mut last_error = None;
     for name in expired {
-        let is_full = name.after().is_none();
+        // Each full backup is tried. After too many refusals in a row, the incremental backups up
+        // to the next one are skipped.
+        let is_full = !name.is_incremental();
         if is_full {
             refusals = 0;
         } else if refusals >= REFUSALS_MAX {

@@ -43,16 +43,21 @@ impl Scratch {
     pub fn check_room(directory: &Path, disk_bytes: u64, memory_bytes: u64) -> io::Result<()> {
         let disk = rustix::fs::statvfs(directory)?;
         let disk_room = disk.f_bavail.saturating_mul(disk.f_frsize) / 2;
-        let memory_room = memory_limit()
-            .map_or(u64::MAX, |limit| (limit - limit / 4).saturating_sub(resident_bytes()));
+        let memory_room = match memory_limit() {
+            Some(limit) => (limit - limit / 4).saturating_sub(resident_bytes()),
+            None => u64::MAX,
+        };
 
-        let needs = [("disk space", disk_bytes, disk_room), ("memory", memory_bytes, memory_room)];
-        match needs.into_iter().find(|(_, needed, room)| needed > room) {
-            Some((what, needed, room)) => Err(io::Error::other(format!(
+        let check = |what: &str, needed: u64, room: u64| {
+            if needed <= room {
+                return Ok(());
+            }
+            Err(io::Error::other(format!(
                 "it needs {needed} bytes of {what}, and the member can spare {room}"
-            ))),
-            None => Ok(()),
-        }
+            )))
+        };
+        check("disk space", disk_bytes, disk_room)?;
+        check("memory", memory_bytes, memory_room)
     }
 
     /// Creates an empty file in `directory`. Its space is freed when it is dropped, or the process
@@ -78,6 +83,7 @@ impl Scratch {
         self.file.read_exact_at(out, offset)
     }
 
+    /// Sleeps if the calling thread has used up its slice of work since its last rest.
     fn pace(&self) {
         let worked = self.working_since.get().elapsed();
         if worked >= WORK_SLICE {

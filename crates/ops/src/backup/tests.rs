@@ -40,12 +40,8 @@ impl Backups {
     }
 
     fn put(&self, name: BackupName, digest: Option<Digest>) -> Link {
-        let stored = self.repository.put_full(
-            &name.to_string(),
-            (&self.lineage, digest),
-            data(),
-            |_| Ok(()),
-        );
+        let stored =
+            self.repository.put_full(&name.to_string(), &self.lineage, digest, data(), |_| Ok(()));
         let (bytes, digest) = stored.expect("there is space");
         Link { name, bytes, digest }
     }

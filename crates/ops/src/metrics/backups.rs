@@ -17,11 +17,15 @@ pub struct BackupStatus(Mutex<BackupFigures>);
 pub struct BackupFigures {
     pub(crate) interval: Duration,
     pub(crate) incremental_interval: Option<Duration>,
-    /// The Unix milliseconds and the size of the newest verified full backup. Without one, the time
-    /// is that at which the timeline or this schedule began.
-    newest: (u64, Option<u64>),
-    /// Its age, and when it had that.
-    age: (Duration, Duration),
+    /// When the newest verified full backup was taken, in Unix milliseconds. Without one, this is
+    /// when the timeline or this schedule began.
+    newest_ms: u64,
+    /// The size of that backup.
+    newest_bytes: Option<u64>,
+    /// When this member learnt of that backup.
+    learnt_at: Duration,
+    /// How old the backup was then, by the wall clock.
+    age_when_learnt: Duration,
     /// The revision and the age of the newest backup that is known to restore.
     pub verified: Option<(u64, Duration)>,
     /// The outcome and the age of the last restore test.
@@ -51,23 +55,35 @@ pub struct BackupFigures {
 }
 
 impl BackupFigures {
-    /// The age of a known backup rises by the monotonic clock, whatever the wall clock does.
-    pub(crate) fn set_newest(&mut self, newest: (u64, Option<u64>), age: Duration, now: Duration) {
-        if std::mem::replace(&mut self.newest, newest) != newest {
-            self.age = (age, now);
+    /// Notes the newest verified full backup, which has this `age` by the wall clock.
+    pub(crate) fn set_newest(
+        &mut self,
+        taken_ms: u64,
+        bytes: Option<u64>,
+        age: Duration,
+        now: Duration,
+    ) {
+        // The age of a known backup rises by the monotonic clock, whatever the wall clock does.
+        if self.newest_ms == taken_ms && self.newest_bytes == bytes {
+            return;
         }
+
+        self.newest_ms = taken_ms;
+        self.newest_bytes = bytes;
+        self.learnt_at = now;
+        self.age_when_learnt = age;
     }
 
     /// The age of the newest verified full backup, or else of the timeline.
     #[must_use]
     pub fn age(&self, now: Duration) -> Duration {
-        self.age.0 + now.saturating_sub(self.age.1)
+        self.age_when_learnt + now.saturating_sub(self.learnt_at)
     }
 
     /// The size of the newest verified full backup, in bytes.
     #[must_use]
     pub fn size(&self) -> Option<u64> {
-        self.newest.1
+        self.newest_bytes
     }
 
     /// How much a restore would lose at most; zero on a member that does not report that.
@@ -75,6 +91,9 @@ impl BackupFigures {
         if !self.reports_lag || self.incremental_interval.is_none() {
             return Duration::ZERO;
         }
+
+        // The writer knows by when its verified uploads had all commits. Without that knowledge,
+        // assume that all is lost since the newest verified backup, or since the timeline began.
         match (self.covered, self.verified) {
             (Some(covered), _) => now.saturating_sub(covered),
             (None, Some((_, age))) => age,
@@ -145,7 +164,7 @@ impl BackupFigures {
             ),
             (
                 "jangada_backup_wrong_directory",
-                "1 if this member's directory lacks the cluster's newest full backup.",
+                "1 if this member's backup directory lacks the cluster's newest full backup.",
                 f64::from(self.has_wrong_directory),
             ),
             (
@@ -179,7 +198,8 @@ impl BackupStatus {
     }
 
     pub(crate) fn report(&self) -> BackupReport {
-        let (figures, now) = (self.figures(), TokioRuntime.now());
+        let figures = self.figures();
+        let now = TokioRuntime.now();
         let in_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         BackupReport {
             age_ms: in_ms(figures.age(now)),

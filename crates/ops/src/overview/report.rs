@@ -63,7 +63,7 @@ pub(crate) struct BackupReport {
     /// How the last restore test has ended, and how long ago it began.
     pub(crate) test_outcome: Option<TestOutcome>,
     pub(crate) test_age_ms: Option<u64>,
-    /// Whether the member cannot use the folder.
+    /// Whether the member cannot use the backup directory.
     pub(crate) is_failing: bool,
     pub(crate) is_damaged: bool,
     pub(crate) has_wrong_key: bool,

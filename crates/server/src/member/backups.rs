@@ -1,7 +1,8 @@
 //! Scheduled backups of the store: snapshot files of etcd, and the changes between them.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use bytes::{Bytes, BytesMut};
 use jangada::entry::EntryBuilder;
@@ -33,22 +34,25 @@ pub(super) fn schedule(
     repository: Option<Repository>,
 ) -> Option<StoreSchedule> {
     let (settings, repository) = config.backup.clone().zip(repository)?;
-    let store = StoreSubject(api.clone(), config.store_dir());
+    let store = StoreSubject { member: api.clone(), directory: config.store_dir() };
     Some(Schedule::of_member(api.clone(), store, settings, repository))
 }
 
 /// A member's store, and the directory of its files.
-pub(super) struct StoreSubject(KvMember, PathBuf);
+pub(super) struct StoreSubject {
+    member: KvMember,
+    directory: PathBuf,
+}
 
 impl Subject for StoreSubject {
     type State = StoreState;
 
     fn index(&self) -> u64 {
-        self.0.handle().with_status(|status| status.applied_state.applied.index.0)
+        self.member.handle().with_status(|status| status.applied_state.applied.index.0)
     }
 
     fn lineage(&self) -> Bytes {
-        self.0.store().read().lineage()
+        self.member.store().read().lineage()
     }
 
     fn lineage_command(&self, expected: Bytes, lineage: String) -> (BytesMut, u16) {
@@ -58,8 +62,10 @@ impl Subject for StoreSubject {
     }
 
     fn restorer(&self, stored_bytes: u64) -> io::Result<Restorer> {
-        // A merge keeps each key with its revision, as the store's index does, and sorts them anew.
-        let (directory, index_bytes) = (self.1.clone(), self.0.store().index_bytes());
+        // The test merges the backups in memory. It keeps each key with its revision, as the
+        // store's index does, and sorts them anew, so it needs about twice the index's size.
+        let index_bytes = self.member.store().index_bytes();
+        let directory = self.directory.clone();
         Scratch::check_room(&directory, stored_bytes, 2 * index_bytes)?;
         Ok(Box::new(move |repository, plan| {
             test_restore(repository, plan, &mut Scratch::create(&directory)?)
@@ -67,16 +73,28 @@ impl Subject for StoreSubject {
     }
 
     async fn export(&self) -> io::Result<StoreState> {
-        let (directory, first) = (self.1.clone(), std::sync::OnceLock::new());
-        let guard = move || {
-            let free = rustix::fs::statvfs(&directory).map_or(0, |disk| disk.f_bavail);
-            (free >= first.get_or_init(|| free) / 2).then_some(()).ok_or_else(|| {
-                io::Error::other(
-                    "half of the disk's free space has gone during this upload, so it was given \
-                     up; make the disk larger, or the way to the backups faster",
-                )
-            })
-        };
-        Ok(StoreState::new(self.0.export().await.map_err(io::Error::other)?, Box::new(guard)))
+        let directory = self.directory.clone();
+        let free_at_first = OnceLock::new();
+        let guard = move || check_free_space(&directory, &free_at_first);
+
+        let exported = self.member.export().await.map_err(io::Error::other)?;
+        Ok(StoreState::new(exported, Box::new(guard)))
     }
+}
+
+/// Fails if less than half of the space is free that was free at the first call, which
+/// `free_at_first` remembers.
+///
+/// The store frees no space while an upload holds a copy of its state. A slow upload is therefore
+/// given up before it lets the disk fill.
+fn check_free_space(directory: &Path, free_at_first: &OnceLock<u64>) -> io::Result<()> {
+    let free_blocks = rustix::fs::statvfs(directory).map_or(0, |disk| disk.f_bavail);
+    let free_at_first = *free_at_first.get_or_init(|| free_blocks);
+    if free_blocks < free_at_first / 2 {
+        return Err(io::Error::other(
+            "half of the disk's free space has gone during this upload, so it was given up; make \
+             the disk larger, or the way to the backups faster",
+        ));
+    }
+    Ok(())
 }

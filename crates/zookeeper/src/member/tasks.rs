@@ -199,7 +199,11 @@ pub(crate) async fn back_up(context: &Context, settings: BackupSettings, reposit
         state.is_open() && (has_nodes || !state.lineage().is_empty())
     })
     .await;
-    let tree = TreeSubject(context.service.clone(), context.config.data_dir.clone());
+
+    let tree = TreeSubject {
+        service: context.service.clone(),
+        directory: context.config.data_dir.clone(),
+    };
     let schedule = Schedule::of_member(context.member().clone(), tree, settings, repository);
     tokio::select! {
         () = schedule.run() => {}
@@ -211,17 +215,20 @@ pub(crate) async fn back_up(context: &Context, settings: BackupSettings, reposit
 const TREE_GROWTH: u64 = 4;
 
 /// The tree, whose zxid is both its index and its revision, and a directory for restore tests.
-struct TreeSubject(Shared, std::path::PathBuf);
+struct TreeSubject {
+    service: Shared,
+    directory: std::path::PathBuf,
+}
 
 impl Subject for TreeSubject {
     type State = Image;
 
     fn index(&self) -> u64 {
-        self.0.with(|service| service.state().zxid().unsigned_abs())
+        self.service.with(|service| service.state().zxid().unsigned_abs())
     }
 
     fn lineage(&self) -> Bytes {
-        self.0.with(|service| service.state().lineage().to_owned().into())
+        self.service.with(|service| service.state().lineage().to_owned().into())
     }
 
     fn lineage_command(&self, expected: Bytes, lineage: String) -> (BytesMut, u16) {
@@ -230,7 +237,7 @@ impl Subject for TreeSubject {
     }
 
     fn restorer(&self, stored_bytes: u64) -> io::Result<Restorer> {
-        let directory = self.1.clone();
+        let directory = self.directory.clone();
         Scratch::check_room(&directory, stored_bytes, TREE_GROWTH * stored_bytes)?;
         Ok(Box::new(move |repository, plan| {
             fetch_tree(repository, plan, &mut Scratch::create(&directory)?).map(drop)
@@ -238,7 +245,7 @@ impl Subject for TreeSubject {
     }
 
     async fn export(&self) -> io::Result<Image> {
-        Ok(self.0.with(|service| service.state().image()))
+        Ok(self.service.with(|service| service.state().image()))
     }
 }
 

@@ -31,13 +31,7 @@ impl From<BackupError> for Failure {
 /// The repository of `path`; `None` if that is a plain file without a key.
 pub(super) fn repository_of(path: &Path, key: &BackupKey) -> Result<Option<Repository>, Failure> {
     let text = path.to_string_lossy();
-    let is_timeline =
-        !path.exists() && text.rsplit('/').next().and_then(TimelineId::parse).is_some();
-    if !text.contains("://")
-        && !text.ends_with('/')
-        && !is_timeline
-        && key.backup_key_file.is_none()
-    {
+    if is_plain_file(path) && key.backup_key_file.is_none() {
         return Ok(None);
     }
     if text == "-" {
@@ -47,6 +41,18 @@ pub(super) fn repository_of(path: &Path, key: &BackupKey) -> Result<Option<Repos
     }
     let key = key.backup_key_file.as_deref().map(Key::read).transpose()?;
     Ok(Some(Repository::open(&Location::parse(&text)?, key)?))
+}
+
+/// Whether `path` names a local file, and not a URL, a directory of backups, or a timeline in one.
+fn is_plain_file(path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    if text.contains("://") || text.ends_with('/') {
+        return false;
+    }
+
+    // A timeline is written like a file in its directory, but no such file exists.
+    let ends_in_timeline = text.rsplit('/').next().and_then(TimelineId::parse).is_some();
+    !ends_in_timeline || path.exists()
 }
 
 /// A snapshot file. A temporary one is deleted on drop.
@@ -77,6 +83,8 @@ pub(super) fn save(
 ) -> Result<(Saved, i64, String), Failure> {
     let file = temporary()?;
     let (saved, revision) = save_within(options, &file.path, None)?.expect("it is no pipe");
+
+    // The backup is named after its state, unless the URL names an object.
     let status = jangada_server::etcd_file::status(&file.path)?;
     let name = repository.name(
         status.lineage.position_at(status.index),
@@ -84,7 +92,11 @@ pub(super) fn save(
         revision.max(status.compacted).max(1).unsigned_abs(),
         timestamp::unix_ms(),
     );
-    let name = repository.location().object().map_or(name.to_string(), str::to_owned);
+    let name = match repository.location().object() {
+        Some(object) => object.to_owned(),
+        None => name.to_string(),
+    };
+
     let copy = |out: &mut dyn Write| io::copy(&mut File::open(&file.path)?, out).map(drop);
     repository.save(&name, &status.lineage, copy)?;
     Ok((saved, revision, repository.location().with_object(&name).to_string()))
@@ -105,8 +117,11 @@ pub(super) fn fetch(path: &Path, moment: Moment, key: &RestoreKey) -> Result<Fet
         });
     };
     let repository = repository.allow_unauthenticated(key.allow_unauthenticated_backup);
-    let (location, file) = (repository.location(), temporary()?);
+    let location = repository.location();
+    let file = temporary()?;
 
+    // If a backup is damaged, the restore may call this again with another plan. Each attempt
+    // begins with empty files.
     let attempt = |plan: &RestorePlan| {
         tell!("Fetching {}", location.with_object(&plan.to_string()));
         plan.notes().for_each(|note| tell!("Warning: {note}"));
@@ -115,7 +130,8 @@ pub(super) fn fetch(path: &Path, moment: Moment, key: &RestoreKey) -> Result<Fet
                 tell!("Fetched {done} of {} incremental backups", plan.incrementals.len());
             }
         };
-        let (mut scratch, mut out) = (tempfile::tempfile()?, File::create(&file.path)?);
+        let mut scratch = tempfile::tempfile()?;
+        let mut out = File::create(&file.path)?;
         jangada_etcd::etcd_file::fetch(&repository, plan, (&mut scratch, &mut out), progress)
     };
     let fetched = backup::restore(&repository, moment, attempt)?;
@@ -125,12 +141,12 @@ pub(super) fn fetch(path: &Path, moment: Moment, key: &RestoreKey) -> Result<Fet
 
 /// A row of `snapshot list`.
 struct Listed<'a> {
-    span: Chain,
+    chain: Chain,
     timeline: Option<&'a Timeline>,
     state: &'static str,
 }
 
-/// Prints the full backups in a directory with their spans, oldest first. Tells of what would stop
+/// Prints the full backups in a directory with their chains, oldest first. Tells of what would stop
 /// a restore.
 pub(super) fn list(
     options: &arguments::Client,
@@ -154,6 +170,12 @@ pub(super) fn list(
         Format::Json => output::print_json(&rows.iter().map(|row| row.json(&location)).collect())?,
     }
 
+    warn_of_obstacles(&catalog, &location);
+    Ok(())
+}
+
+/// Tells of what would stop a restore: missing backups, foreign objects, and several timelines.
+fn warn_of_obstacles(catalog: &Catalog, location: &Location) {
     for gap in catalog.timelines.iter().flat_map(Timeline::gaps) {
         tell!("Warning: {gap}");
     }
@@ -165,12 +187,12 @@ pub(super) fn list(
     if active.len() > 1 {
         tell!("Warning: a restore will wait, because {}", BackupError::Ambiguous(active));
     }
-    Ok(())
 }
 
+/// One row for each full backup with its chain, and one for each backup that lacks its manifest.
 fn rows_of(catalog: &Catalog) -> Vec<Listed<'_>> {
     let alone = |full: &Backup, state| Listed {
-        span: Chain { full: *full, incrementals: Vec::new() },
+        chain: Chain { full: *full, incrementals: Vec::new() },
         timeline: None,
         state,
     };
@@ -178,9 +200,11 @@ fn rows_of(catalog: &Catalog) -> Vec<Listed<'_>> {
         catalog.without_timeline.iter().map(|full| alone(full, "without a timeline")).collect();
     for timeline in &catalog.timelines {
         let state = if catalog.is_active(timeline) { "active" } else { "ended" };
-        let spans = timeline.chains().into_iter();
-        rows.extend(spans.map(|span| Listed { span, timeline: Some(timeline), state }));
+        let chains = timeline.chains().into_iter();
+        rows.extend(chains.map(|chain| Listed { chain, timeline: Some(timeline), state }));
     }
+
+    // Of the leftovers, list only the backups themselves, and no drafts or manifests.
     let unfinished = catalog.leftovers.iter().filter(|(object, of)| *object == of.name.to_string());
     rows.extend(unfinished.map(|(_, backup)| alone(backup, "incomplete")));
     rows
@@ -188,14 +212,14 @@ fn rows_of(catalog: &Catalog) -> Vec<Listed<'_>> {
 
 impl Listed<'_> {
     fn cells(&self) -> Vec<String> {
-        let Chain { full: Backup { name, bytes }, incrementals } = &self.span;
+        let Chain { full: Backup { name, bytes }, incrementals } = &self.chain;
         let end = incrementals.last().map(|last| format!(" to {}", last.name.moment()));
-        let span = name.moment() + &end.unwrap_or_default();
-        vec![name.to_string(), output::bytes_text(*bytes), self.state.to_owned(), span]
+        let restores = name.moment() + &end.unwrap_or_default();
+        vec![name.to_string(), output::bytes_text(*bytes), self.state.to_owned(), restores]
     }
 
     fn json(&self, location: &Location) -> serde_json::Value {
-        let Chain { full: full @ Backup { name, bytes }, incrementals } = &self.span;
+        let Chain { full: full @ Backup { name, bytes }, incrementals } = &self.chain;
         let last = incrementals.last().unwrap_or(full).name;
         let parent = self.timeline.and_then(Timeline::parent);
         let parent = parent

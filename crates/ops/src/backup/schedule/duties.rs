@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::{Schedule, Step, StepResult};
 use crate::backup::lineage::Holder;
-use crate::backup::{Consensus, Lineage, Subject, TimelineId};
+use crate::backup::{Consensus, Lineage, Subject, TimelineId, TimelinePosition};
 use crate::runtime::Runtime;
 
 /// After so many failures without a success, a member lets another one try.
@@ -34,7 +34,9 @@ const ABSTENTION: Duration = Duration::from_secs(5);
 pub(super) struct Duty {
     /// The failures since the member's last success in it, or since its claim.
     failures: Cell<u32>,
+    /// Until then, the member gives the duty up and does not claim it, because of its failures.
     abstains_until: Cell<Duration>,
+    /// Since when the member has seen nobody hold the duty; `None` while somebody does.
     vacant_since: Cell<Option<Duration>>,
 }
 
@@ -47,12 +49,18 @@ impl Duty {
         self.failures.set(0);
     }
 
-    /// Notes who holds the duty at the time `now`.
+    /// Notes who holds the duty at the time `now`. `own` is this member's ID.
     fn observe(&self, holder: Option<Holder>, own: u64, now: Duration) {
-        let since = self.vacant_since.get().unwrap_or(now);
-        self.vacant_since.set(holder.is_none().then_some(since));
-        if holder.is_none_or(|holder| holder.member != own) {
-            self.note_success();
+        if holder.is_some() {
+            self.vacant_since.set(None);
+        } else if self.vacant_since.get().is_none() {
+            self.vacant_since.set(Some(now));
+        }
+
+        // Failures count only while this member holds the duty, so each claim begins with none.
+        let is_own = holder.is_some_and(|holder| holder.member == own);
+        if !is_own {
+            self.failures.set(0);
         } else if self.failures.get() >= FAILURES_MAX {
             self.abstains_until.set(now + ABSTENTION);
         }
@@ -73,26 +81,35 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         holder.is_some_and(|holder| holder.member == self.member.member_id())
     }
 
+    /// Claims and gives up duties. If the cluster has no timeline yet, its leader begins one.
     pub(super) async fn assign_duties(&self) -> StepResult {
-        let (lineage, own, now) = (self.lineage(), self.member.member_id(), self.runtime.now());
+        let lineage = self.lineage();
+        let own = self.member.member_id();
+        let now = self.runtime.now();
         self.writing.observe(lineage.writer, own, now);
         self.verifying.observe(lineage.verifier, own, now);
 
         if lineage.timeline.is_some() {
             self.update(|lineage| self.assign(lineage)).await;
         } else if self.member.is_leader() {
-            self.begin_timeline(&lineage, true).await?;
+            self.begin_timeline(&lineage, lineage.parent).await?;
         }
         Ok(Step::Idle)
     }
 
-    /// Replaces the timeline of `old` with a new one.
-    pub(super) async fn begin_timeline(&self, old: &Lineage, keeps_parent: bool) -> io::Result<()> {
+    /// Replaces the timeline of `old` with a new one that descends from `parent`, unless another
+    /// member has replaced it first.
+    pub(super) async fn begin_timeline(
+        &self,
+        old: &Lineage,
+        parent: Option<TimelinePosition>,
+    ) -> io::Result<()> {
         let mut random = [0; 4];
         self.runtime.draw_secret(&mut random)?;
         let id =
             TimelineId { cluster: self.member.cluster_id(), number: u32::from_le_bytes(random) };
-        let new = Lineage::begin(id, old.parent.filter(|_| keeps_parent), self.member.unix_ms());
+        let new = Lineage::begin(id, parent, self.member.unix_ms());
+
         self.update(|lineage| {
             if lineage.timeline == old.timeline {
                 lineage.clone_from(&new);
@@ -102,16 +119,24 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         Ok(())
     }
 
+    /// Makes the changes to the holders of both duties that are up to this member.
     fn assign(&self, lineage: &mut Lineage) {
         let own = Holder { member: self.member.member_id(), term: self.member.term() };
+
+        // A member that is down cannot resign. So the leader frees the duties of members to which
+        // it has no connection, and all that were claimed in an earlier term.
         if self.member.is_leader() {
-            let is_lost = |holder: &mut Holder| {
-                holder.term < own.term || !self.member.is_connected(holder.member)
-            };
-            lineage.writer.take_if(is_lost);
-            lineage.verifier.take_if(is_lost);
+            let is_lost =
+                |holder: Holder| holder.term < own.term || !self.member.is_connected(holder.member);
+            if lineage.writer.is_some_and(is_lost) {
+                lineage.writer = None;
+            }
+            if lineage.verifier.is_some_and(is_lost) {
+                lineage.verifier = None;
+            }
         }
 
+        // Resign as the writer, or claim that duty.
         if self.holds(lineage.writer) && !self.may_remain_writer(lineage) {
             lineage.writer = None;
         }
@@ -120,31 +145,42 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             self.may_begin_chain.set(!self.knows_chain(lineage));
         }
 
+        // The same for the verifier. Nobody claims that duty before there is a writer, because a
+        // verifier that then became the writer would have to resign at once.
         let may_verify = self.may_verify(lineage);
         if self.holds(lineage.verifier) && !may_verify {
             lineage.verifier = None;
         }
-        // Whoever is about to become the writer would have to resign at once.
         if lineage.verifier.is_none() && lineage.writer.is_some() && may_verify {
             lineage.verifier = Some(own);
         }
     }
 
+    /// Whether this member should leave `duty` to another one, because its work keeps failing or
+    /// its listing hangs. A cluster's only member has nobody to leave it to.
     fn should_resign(&self, duty: &Duty) -> bool {
         let now = self.runtime.now();
         !self.member.is_alone() && (duty.abstains(now) || self.surveys.is_stuck(now))
     }
 
-    /// A writer that restarts with another key or URL must not simply go on, or one mistyped flag
-    /// would take the backups away from all other members.
+    /// Whether this member, which is the writer, may go on as that.
     pub(super) fn may_remain_writer(&self, lineage: &Lineage) -> bool {
         if self.should_resign(&self.writing) {
             return false;
         }
-        self.knows_chain(lineage) || self.may_begin_chain.get() || self.member.is_alone()
+        if self.knows_chain(lineage) {
+            return true;
+        }
+
+        // A writer that restarts with another key or URL must not simply begin a new chain, or one
+        // mistyped flag would take the backups away from all other members. It may do so only if
+        // the others have had their chance to continue the chain, or if there are none.
+        self.may_begin_chain.get() || self.member.is_alone()
     }
 
+    /// Whether this member may claim the vacant duty of the writer.
     fn may_become_writer(&self, lineage: &Lineage) -> bool {
+        // A member that cannot use the directory would only keep the duty from one that can.
         if !self.surveys.has_succeeded() || self.should_resign(&self.writing) {
             return false;
         }
@@ -152,6 +188,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             return true;
         }
 
+        // The leader may claim at once, then the followers, and last of all any member that would
+        // have to begin a new chain.
         let vacant_for = self.writing.vacant_for(self.runtime.now());
         if !self.knows_chain(lineage) {
             return vacant_for >= NEW_CHAIN_DELAY;
@@ -159,6 +197,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         self.member.is_leader() || vacant_for >= FOLLOWER_DELAY
     }
 
+    /// Whether this member may be the verifier, or claim that duty.
     fn may_verify(&self, lineage: &Lineage) -> bool {
         // A writer would find its own backups with its own key, whatever the others can.
         if self.holds(lineage.writer) && !self.member.is_alone() {
@@ -167,27 +206,35 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         if self.should_resign(&self.verifying) || !self.knows_chain(lineage) {
             return false;
         }
+
+        // A claim needs a successful survey. The holder needs none, because each failure voids the
+        // last survey, and a single failure is no reason to resign.
         self.holds(lineage.verifier) || self.surveys.has_succeeded()
     }
 
     /// Brings the member's figures up to date.
     pub(super) fn report(&self) -> Step {
-        let (lineage, now) = (self.lineage(), self.runtime.now());
-        let is_vacant = lineage.writer.is_none() && self.member.is_leader();
-        let reports_lag = self.holds(lineage.writer) || is_vacant;
-        let covered = self.uploads.covered(&lineage, reports_lag);
+        let lineage = self.lineage();
+        let now = self.runtime.now();
 
-        // Without a backup that is known to restore, the ages are that of the timeline.
+        // Only the writer knows how much the backups lack. While there is none, the leader reports
+        // an estimate, so that the lag does not vanish just when it grows.
+        let stands_in = lineage.writer.is_none() && self.member.is_leader();
+        let reports_lag = self.holds(lineage.writer) || stands_in;
+        let covered = self.uploads.update_covered(&lineage, reports_lag);
+
+        // Without a backup that is known to restore, the age is that of the timeline.
         let verified = lineage.verified.as_ref();
-        let full = lineage.verified_full.as_ref().filter(|_| verified.is_some());
-        let newest =
-            full.map_or((lineage.since_ms, None), |full| (full.name.taken_ms, Some(full.bytes)));
+        let (taken_ms, bytes) = match &lineage.verified_full {
+            Some(full) if verified.is_some() => (full.name.taken_ms, Some(full.bytes)),
+            _ => (lineage.since_ms, None),
+        };
         let age = |unix_ms| Duration::from_millis(self.member.unix_ms().saturating_sub(unix_ms));
 
         let has_wrong_key = !self.has_key(&lineage);
         let had_wrong_key = self.status.update(|figures| {
             if lineage.timeline.is_some() {
-                figures.set_newest(newest, age(newest.0), now);
+                figures.set_newest(taken_ms, bytes, age(taken_ms), now);
             }
             figures.verified = verified.map(|last| (last.name.revision, age(last.name.taken_ms)));
             figures.restore_test = lineage.restore_test.map(|test| (test.outcome, age(test.at_ms)));
@@ -197,6 +244,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             figures.is_failing = now < self.failing_until.get();
             std::mem::replace(&mut figures.has_wrong_key, has_wrong_key)
         });
+
         if has_wrong_key && !had_wrong_key {
             tracing::error!(
                 "this member's key does not fit the cluster's backups, so it could not restore \

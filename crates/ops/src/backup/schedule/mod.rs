@@ -1,9 +1,9 @@
 //! One member's part in taking, verifying and pruning backups.
 //!
-//! A member that only believes what it has written learns of a wrong key or a private directory in
-//! the disaster. So there are two *duties*. The *writer* takes and prunes backups, and the
-//! *verifier*, another member, reads them. The members talk only through the replicated
-//! [`Lineage`]:
+//! A member that only believed what it has written would learn too late that its key is wrong, or
+//! that no other machine sees its directory. So there are two *duties*. The *writer* takes and
+//! prunes backups, and the *verifier*, another member, reads them. The members talk only through
+//! the replicated [`Lineage`], whose *tip* is the newest backup:
 //!
 //! ```text
 //! m1, the writer     uploads the changes after the tip, and records the new tip
@@ -44,8 +44,11 @@ use crate::runtime::{Runtime, TokioRuntime};
 /// How often each task looks whether it has work.
 const TICK: Duration = Duration::from_millis(200);
 
-/// The pause after a failure, which doubles from the first value to the second.
-const RETRY_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
+/// The pause after a first failure. It doubles with each further one.
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// The longest pause after a failure of cheap work.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// The longest pause after work has failed that reads a whole store.
 const FULL_RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
@@ -128,7 +131,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         status.update(|figures| {
             figures.interval = settings.interval;
             figures.incremental_interval = settings.incremental_interval;
-            figures.set_newest((member.unix_ms(), None), Duration::ZERO, runtime.now());
+            figures.set_newest(member.unix_ms(), None, Duration::ZERO, runtime.now());
         });
         Schedule {
             member,
@@ -149,9 +152,13 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
 
     /// Runs until it is dropped.
     pub async fn run(&self) {
-        let (writing, verifying) = (&[&self.writing], &[&self.verifying]);
+        // The duties that a member gives up if a task keeps failing.
+        let writing = &[&self.writing];
+        let verifying = &[&self.verifying];
         let both = &[&self.writing, &self.verifying];
-        let (short, long) = (RETRY_PAUSE.1, FULL_RETRY_PAUSE_MAX);
+
+        let short = RETRY_PAUSE_MAX;
+        let long = FULL_RETRY_PAUSE_MAX;
         tokio::join!(
             biased;
             self.repeat(&[], short, async || Ok(self.report())),
@@ -178,7 +185,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
                 Ok(Step::Idle) => {}
                 Ok(Step::Done) => pause = Duration::ZERO,
                 Err(error) => {
-                    pause = (2 * pause).clamp(RETRY_PAUSE.0, pause_max);
+                    pause = (2 * pause).clamp(RETRY_PAUSE_MIN, pause_max);
                     duties.iter().for_each(|duty| duty.note_failure());
                     self.note_failure(&error, pause);
                     self.runtime.pause(pause).await;
@@ -188,32 +195,45 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         }
     }
 
+    /// Reports a failure, after which its task rests for `pause`.
     fn note_failure(&self, error: &BackupError, pause: Duration) {
         let location = &self.settings.location;
         tracing::error!(%location, %error, "cannot list, take or verify backups");
         self.status.update(|figures| figures.failures += 1);
-        let until = self.runtime.now() + pause + RETRY_PAUSE.1;
+
+        // The report outlasts the pause, so that it does not flicker during the next attempt.
+        let until = self.runtime.now() + pause + RETRY_PAUSE_MAX;
         self.failing_until.set(until.max(self.failing_until.get()));
 
-        // Another directory may be there when the store answers again.
+        // Another directory may be there when the store answers again, so list it before any work.
         self.surveys.forget();
     }
 
     /// The lineage in the member's present state.
     fn lineage(&self) -> Rc<Lineage> {
-        let (bytes, mut decoded) = (self.subject.lineage(), self.decoded.borrow_mut());
-        if decoded.0 != bytes {
-            *decoded = (bytes.clone(), Rc::new(Lineage::decode(&bytes)));
-        }
-        Rc::clone(&decoded.1)
+        self.lineage_with_bytes().1
     }
 
-    /// Applies `change` to the cluster's lineage, again and again until it changes nothing more.
+    /// The lineage in the member's present state, encoded and decoded.
+    fn lineage_with_bytes(&self) -> (Bytes, Rc<Lineage>) {
+        let bytes = self.subject.lineage();
+        let (cached_bytes, cached) = &mut *self.decoded.borrow_mut();
+        if *cached_bytes != bytes {
+            *cached = Rc::new(Lineage::decode(&bytes));
+            cached_bytes.clone_from(&bytes);
+        }
+        (bytes, Rc::clone(cached))
+    }
+
+    /// Applies `change` to the cluster's lineage by compare-and-swap.
+    ///
+    /// A commit does not tell whether the swap took place. So this applies `change` again to the
+    /// lineage that results, and returns only once that changes nothing. Thus `change` must be
+    /// idempotent, and must check that its event still matters.
     async fn update(&self, change: impl Fn(&mut Lineage)) {
         let mut pause = TICK;
         loop {
-            let old = self.lineage();
-            let expected = self.decoded.borrow().0.clone();
+            let (expected, old) = self.lineage_with_bytes();
             let mut new = Lineage::clone(&old);
             change(&mut new);
             if new == *old {
@@ -224,9 +244,12 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             if let Err(error) = self.member.commit(command).await {
                 tracing::debug!(%error, "cannot record the state of the backups; trying again");
             }
+
+            // If any member's swap has taken place, go on at once. If none has, the cluster may be
+            // out of reach, so back off.
             if self.subject.lineage() == expected {
                 self.runtime.pause(pause).await;
-                pause = (2 * pause).min(RETRY_PAUSE.1);
+                pause = (2 * pause).min(RETRY_PAUSE_MAX);
             }
         }
     }
@@ -240,6 +263,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         Duration::from_millis(now_ms.saturating_sub(unix_ms))
     }
 
+    /// Runs `work` on a thread that may block, as all requests to the repository do.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Repository) -> T + Send + 'static,

@@ -1,16 +1,18 @@
 //! Compares the directory with what the cluster remembers.
 //!
-//! Each member lists the directory once a minute, and after each full backup. So wrong credentials
-//! and missing mounts show before the member has a duty. A writer uploads nothing before a survey
-//! has shown that the directory holds its own history.
+//! A *survey* is one listing of the directory, and its comparison with the cluster's [`Lineage`].
+//! Each member makes one once a minute, and after each full backup. So wrong credentials and
+//! missing mounts show before the member has a duty. A writer uploads nothing before a survey has
+//! shown that the directory holds its own history.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use super::{Schedule, Step, StepResult};
-use crate::backup::lineage::{Holder, index_of};
+use crate::backup::lineage::Holder;
 use crate::backup::{
-    BackupError, BackupKind, BackupName, Catalog, Consensus, Lineage, Subject, Timeline, TimelineId,
+    BackupError, BackupKind, BackupName, Catalog, Consensus, Lineage, Link, Subject, Timeline,
+    TimelineId,
 };
 use crate::runtime::Runtime;
 
@@ -20,7 +22,7 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
 /// A member whose listing takes this long gives up its duties. A share that hangs reports no error.
 const LISTING_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// The parts of a lineage for which a survey holds.
+/// The parts of a lineage for which a survey holds. A change in any of them calls for a new one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Scope {
     timeline: Option<TimelineId>,
@@ -40,10 +42,12 @@ impl Scope {
 pub(super) struct Surveys {
     /// The scope and the time of the last survey, unless anything has failed since.
     last: Cell<Option<(Scope, Duration)>>,
+    /// When the listing began that is running now.
     listing_since: Cell<Option<Duration>>,
     /// Whether the directory lacked the cluster's newest full backup.
     pub(super) lacks_full: Cell<bool>,
-    /// The newest full backup of the timeline in the directory, by which that can be recognised.
+    /// The timeline's newest full backup that the directory had. An upload looks for it, in order
+    /// to notice if another directory has taken this one's place since the survey.
     pub(super) landmark: Cell<Option<BackupName>>,
     /// A full backup is due until there is one with at least this index.
     pub(super) full_index_min: Cell<u64>,
@@ -80,19 +84,24 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         !self.surveys.lacks_full.get() && self.has_key(lineage)
     }
 
+    /// Makes a survey, unless a recent one still holds.
     pub(super) async fn survey_if_due(&self) -> StepResult {
-        let (lineage, now) = (self.lineage(), self.runtime.now());
+        let lineage = self.lineage();
+        let now = self.runtime.now();
         let interval = SURVEY_INTERVAL.min(self.settings.interval);
         let is_recent = self.surveys.last.get().is_some_and(|(_, at)| now < at + interval);
         if is_recent && self.surveys.covers(&lineage) {
             return Ok(Step::Idle);
         }
-        // A writer's survey needs the cluster, and listings cost money.
-        if self.holds(lineage.writer) && self.member.catch_up().await.is_err() {
-            return Ok(Step::Idle);
+
+        // A writer cannot finish its survey without the cluster. Listings cost money, so it does
+        // not begin one while it is cut off.
+        if self.holds(lineage.writer) {
+            let Ok(()) = self.member.catch_up().await else { return Ok(Step::Idle) };
         }
 
-        let start = lineage.position_at(index_of(lineage.full.as_ref()).unwrap_or(0));
+        // Of the incremental backups, only those from the newest full backup on matter here.
+        let start = lineage.position_at(lineage.full.as_ref().map_or(0, |full| full.name.index()));
         self.surveys.listing_since.set(Some(self.runtime.now()));
         let listed = self.blocking(move |repository| Catalog::since(repository, start)).await;
         self.surveys.listing_since.set(None);
@@ -100,8 +109,11 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
 
         self.report_strangers(&catalog, &lineage);
         self.check_directory(&catalog, &lineage)?;
-        if self.holds(lineage.writer) && self.reconcile(&catalog, &lineage).await? == Step::Idle {
-            return Ok(Step::Idle);
+        if self.holds(lineage.writer) {
+            let step = self.reconcile(&catalog, &lineage).await?;
+            if step == Step::Idle {
+                return Ok(Step::Idle);
+            }
         }
         self.surveys.last.set(Some((Scope::of(&lineage), now)));
         Ok(Step::Done)
@@ -110,9 +122,13 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     /// Reports the backups of other clusters, and the objects of those who lack the key.
     fn report_strangers(&self, catalog: &Catalog, lineage: &Lineage) {
         let location = &self.settings.location;
-        let has_own = lineage.timeline.is_some_and(|id| catalog.timeline(id).is_some());
-        let others = catalog.active().filter(|other| has_own && Some(other.id) != lineage.timeline);
-        let others: Vec<_> = others.map(|other| other.id.to_string()).collect();
+
+        // Until this cluster has a backup, an active timeline may be the one that it succeeds.
+        let mut others = Vec::new();
+        if let Some(own) = catalog.timeline_of(lineage) {
+            let active = catalog.active().filter(|other| other.id != own.id);
+            others.extend(active.map(|other| other.id.to_string()));
+        }
         // With a wrong key all objects look foreign, and that has a report of its own.
         let foreign = if self.has_key(lineage) { catalog.foreign.len() } else { 0 };
 
@@ -121,6 +137,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             figures.other_timelines = others.len();
             figures.foreign_objects = foreign;
         });
+
+        // Each finding is logged once, and not at every survey.
         if others.len() > before.other_timelines {
             tracing::error!(
                 %location,
@@ -141,85 +159,118 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         }
     }
 
-    /// Fails if this member must not write to the directory. Under another URL than the last
-    /// writer's, it may begin a new chain, because that is how an operator moves the backups.
+    /// Notes whether the directory has the cluster's backups, and fails if this member must not
+    /// write to it.
     fn check_directory(&self, catalog: &Catalog, lineage: &Lineage) -> Result<(), BackupError> {
         let lacks_full = !has_newest_full(catalog, lineage);
         self.surveys.lacks_full.set(lacks_full);
         self.status.update(|figures| figures.has_wrong_directory = lacks_full);
 
+        // Under the last writer's URL, missing backups mean that a share is not mounted, or that
+        // the bucket is another one. Under a new URL they are expected, because that is how an
+        // operator moves the backups, and a new chain may begin.
         if lacks_full && lineage.url == self.settings.location.to_string() {
             return Err(BackupError::WrongDirectory);
         }
+
+        // A member that was started without the key must not add plain backups to encrypted ones.
         let is_encrypted = lineage.full.as_ref().is_some_and(|full| full.name.is_encrypted);
         if !lacks_full && is_encrypted && !self.repository.encrypts() {
             return Err(BackupError::WouldBePlain);
         }
 
-        // Only an accepted directory gives a landmark, since an upload may be about to begin.
-        let own = lineage.timeline.and_then(|id| catalog.timeline(id));
-        let newest = own.and_then(|own| own.fulls().next()).map(|full| full.name);
+        // Only an accepted directory gives a landmark, since an upload may be about to begin. The
+        // recorded full backup serves as one even if the listing has only a part of it.
+        let listed = newest_listed_full(catalog, lineage);
         let recorded = lineage.full.as_ref().map(|full| full.name);
-        self.surveys.landmark.set(newest.max(recorded.filter(|full| catalog.mentions(*full))));
+        let recorded = recorded.filter(|full| catalog.mentions(*full));
+        self.surveys.landmark.set(listed.into_iter().chain(recorded).max());
         Ok(())
     }
 
     /// Draws the writer's conclusions from a listing that was begun with the lineage `listed`.
     /// Returns [`Step::Idle`] if the survey has to be repeated.
     async fn reconcile(&self, catalog: &Catalog, listed: &Lineage) -> StepResult {
-        if self.member.catch_up().await.is_err() {
-            return Ok(Step::Idle);
-        }
+        // A member that lags would take a former writer's last backups for another history. So it
+        // first applies all that was committed by the end of the listing.
+        let Ok(()) = self.member.catch_up().await else { return Ok(Step::Idle) };
         let lineage = self.lineage();
         if Scope::of(&lineage) != Scope::of(listed) {
             return Ok(Step::Idle);
         }
 
-        let own = lineage.timeline.and_then(|id| catalog.timeline(id));
+        // Two histories must not share a timeline, because a restore could not tell them apart.
+        let own = catalog.timeline_of(&lineage);
         let is_ahead = |own: &Timeline| own.newest().index() > self.subject.index();
         if own.is_some_and(|own| is_ahead(own) || has_other_history(own, &lineage)) {
             tracing::error!(
                 "the backups have a state that this cluster never had, so its data is a copy or \
                  was set back; beginning a new timeline"
             );
-            self.begin_timeline(&lineage, false).await?;
+            self.begin_timeline(&lineage, None).await?;
             return Ok(Step::Idle);
         }
 
+        // This is the first listing by any writer of this timeline.
         if lineage.ends.is_none() {
             self.end_earlier_timelines(catalog, &lineage).await;
         }
+
+        // The listing may lack backups that were recorded after it began, so the check is of the
+        // chain in `listed`.
         if self.knows_chain(listed) {
             self.check_chain(own, listed).await;
         }
-        let Some(own) = own else { return Ok(Step::Done) };
 
-        // An operator who saves a backup expects later ones not to depend on anything before it.
-        let manual = own.fulls().find(|full| full.name.kind == BackupKind::Manual);
-        let mut index_min = manual.map_or(0, |manual| manual.name.index());
-
-        // A cluster that finds its timeline ended shows that it lives by a newer backup.
-        if !catalog.is_active(own) {
-            index_min = own.newest().index() + 1;
-            let command = self.subject.lineage_command(self.subject.lineage(), lineage.encode());
-            if self.subject.index() < index_min && self.member.commit(command).await.is_err() {
-                return Ok(Step::Idle);
-            }
+        match own {
+            Some(own) => Ok(self.call_for_full_backup(catalog, own, &lineage).await),
+            None => Ok(Step::Done),
         }
-        self.surveys.full_index_min.set(index_min);
-        Ok(Step::Done)
     }
 
-    /// A restored cluster succeeds all that it finds in the directory from which it comes.
+    /// Makes a full backup due before its time if the listing of the `own` timeline calls for one.
+    /// Returns [`Step::Idle`] if the survey has to be repeated.
+    async fn call_for_full_backup(
+        &self,
+        catalog: &Catalog,
+        own: &Timeline,
+        lineage: &Lineage,
+    ) -> Step {
+        // An operator who saves a backup expects later ones not to depend on anything before it.
+        if catalog.is_active(own) {
+            let manual = own.fulls().find(|full| full.name.kind == BackupKind::Manual);
+            self.surveys.full_index_min.set(manual.map_or(0, |manual| manual.name.index()));
+            return Step::Done;
+        }
+
+        // A restored cluster has ended this timeline, so a restore would take that cluster's data.
+        // Only a backup with a higher index shows that this cluster is still running. An idle
+        // cluster has no such state, so it raises its index by storing its lineage unchanged.
+        let index_min = own.newest().index() + 1;
+        let command = self.subject.lineage_command(self.subject.lineage(), lineage.encode());
+        if self.subject.index() < index_min {
+            let Ok(()) = self.member.commit(command).await else { return Step::Idle };
+        }
+        self.surveys.full_index_min.set(index_min);
+        Step::Done
+    }
+
+    /// Records which timelines this one ends. A cluster that was restored from this directory
+    /// succeeds all others that it finds there. Any other cluster succeeds none.
     async fn end_earlier_timelines(&self, catalog: &Catalog, listed: &Lineage) {
         let mut ends = catalog.last_positions();
-        let is_heir = listed
+        let is_restored_from_here = listed
             .parent
             .is_some_and(|parent| ends.iter().any(|end| end.timeline == parent.timeline));
-        ends.retain(|end| is_heir && Some(end.timeline) != listed.timeline);
+        if is_restored_from_here {
+            ends.retain(|end| Some(end.timeline) != listed.timeline);
+        } else {
+            ends.clear();
+        }
+
         self.update(|lineage| {
-            if lineage.timeline == listed.timeline {
-                lineage.ends.get_or_insert_with(|| ends.clone());
+            if lineage.timeline == listed.timeline && lineage.ends.is_none() {
+                lineage.ends = Some(ends.clone());
             }
         })
         .await;
@@ -228,18 +279,14 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     /// Records damage if the listing lacks a backup of the newest chain.
     async fn check_chain(&self, own: Option<&Timeline>, listed: &Lineage) {
         let (Some(full), Some(tip)) = (&listed.full, &listed.tip) else { return };
-        let check = || {
-            let is_there = |own: &&Timeline| {
-                [full, tip].iter().all(|link| own.backups.contains(&link.backup()))
-            };
-            let missing = || BackupError::damaged(tip.name, "or its full backup is missing or cut");
-            let own = own.filter(is_there).ok_or_else(missing)?;
-            own.chain(own.at(tip.name.index()).next().unwrap_or(tip.backup()))
-        };
+
         // A verifier may already have found a new backup to be damaged, with the older ones intact.
-        if let Err(error) = check()
-            && !listed.is_damaged()
-        {
+        // Those must stay verified.
+        if listed.is_damaged() {
+            return;
+        }
+
+        if let Err(error) = check_is_listed(own, full, tip) {
             self.note_damage(&error);
             self.update(|lineage| lineage.withdraw(full, tip)).await;
         }
@@ -252,21 +299,56 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     }
 }
 
-/// Whether the directory has the cluster's newest full backup, or an authentic one with a later
-/// state. The tip also proves that it is the right directory, and a missing full backup is then
-/// damage.
+/// Fails unless the timeline `own` has `full` and `tip` with their recorded sizes, and all backups
+/// that the tip builds on.
+fn check_is_listed(own: Option<&Timeline>, full: &Link, tip: &Link) -> Result<(), BackupError> {
+    let has_both = |own: &Timeline| {
+        own.backups.contains(&full.backup()) && own.backups.contains(&tip.backup())
+    };
+    match own {
+        Some(own) if has_both(own) => {
+            let last = own.best_at(tip.name.index()).unwrap_or(tip.backup());
+            own.chain(last).map(drop)
+        }
+        _ => Err(BackupError::damaged(tip.name, "or its full backup is missing or cut")),
+    }
+}
+
+/// The newest complete full backup of the cluster's timeline, scheduled or manual.
+fn newest_listed_full(catalog: &Catalog, lineage: &Lineage) -> Option<BackupName> {
+    Some(catalog.timeline_of(lineage)?.fulls().next()?.name)
+}
+
+/// Whether the directory is the one with the cluster's newest full backup, or may take its place.
 pub(super) fn has_newest_full(catalog: &Catalog, lineage: &Lineage) -> bool {
+    // Any directory will do for the first backup.
     let Some(recorded) = &lineage.full else { return true };
-    let own = lineage.timeline.and_then(|id| catalog.timeline(id));
-    let newest = own.and_then(|own| own.fulls().next());
-    [recorded].into_iter().chain(&lineage.tip).any(|link| catalog.mentions(link.name))
-        || newest.is_some_and(|newest| newest.name.index() >= recorded.name.index())
+    if catalog.mentions(recorded.name) {
+        return true;
+    }
+
+    // The tip also proves that this is the right directory. The missing full backup is then damage.
+    if lineage.tip.as_ref().is_some_and(|tip| catalog.mentions(tip.name)) {
+        return true;
+    }
+
+    // An authentic full backup that is at least as new replaces the recorded one. An operator
+    // accepts an empty directory by saving one.
+    newest_listed_full(catalog, lineage).is_some_and(|full| full.index() >= recorded.name.index())
 }
 
 /// Whether a backup builds on a tip that this cluster has never recorded. A writer continues only
 /// recorded backups (backup invariant 1), so that one was recorded in another history of the log.
 pub(super) fn has_other_history(own: &Timeline, lineage: &Lineage) -> bool {
-    let in_manifest = own.lineage.as_ref().and_then(|theirs| index_of(theirs.tip.as_ref()));
-    let continued = own.backups.iter().map(|backup| backup.name.after()).max().flatten();
-    in_manifest.max(continued) > index_of(lineage.tip.as_ref())
+    // An incremental backup has its writer's tip in its name, and a full backup in its manifest.
+    let in_names = own.backups.iter().filter_map(|backup| backup.name.after());
+    let in_manifest = own.lineage.as_ref().and_then(|stored| stored.tip.as_ref());
+    let Some(latest_tip) = in_names.chain(in_manifest.map(|tip| tip.name.index())).max() else {
+        return false;
+    };
+
+    match &lineage.tip {
+        Some(recorded) => latest_tip > recorded.name.index(),
+        None => true,
+    }
 }

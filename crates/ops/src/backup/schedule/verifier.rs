@@ -24,11 +24,21 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     /// The lineage, if this member is its verifier, and can see and read its chain.
     fn as_verifier(&self) -> Option<Rc<Lineage>> {
         let lineage = self.lineage();
-        let is_ready = self.surveys.covers(&lineage) && self.knows_chain(&lineage);
-        let is_independent = !self.holds(lineage.writer) || self.member.is_alone();
-        (self.holds(lineage.verifier) && is_ready && is_independent).then_some(lineage)
+        if !self.holds(lineage.verifier) {
+            return None;
+        }
+        // A writer that reads its own backups proves nothing about the other members.
+        if self.holds(lineage.writer) && !self.member.is_alone() {
+            return None;
+        }
+        // In another directory or with another key, intact backups would look damaged.
+        if !self.surveys.covers(&lineage) || !self.knows_chain(&lineage) {
+            return None;
+        }
+        Some(lineage)
     }
 
+    /// Reads the incremental backups after the newest verified backup, and records the result.
     pub(super) async fn verify_incrementals(&self) -> StepResult {
         let Some(lineage) = self.as_verifier().filter(|lineage| lineage.can_verify_tip()) else {
             return Ok(Step::Idle);
@@ -38,13 +48,14 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             return Ok(Step::Idle);
         };
 
-        let (landmark, links) = (full.name, (base.clone(), tip.clone()));
-        let read = move |repository: &Repository| {
-            unless_wrong_directory(
-                repository,
-                landmark,
-                read_incrementals(repository, &links.0, links.1)?,
-            )
+        let read = {
+            let full = full.name;
+            let base = base.clone();
+            let tip = tip.clone();
+            move |repository: &Repository| {
+                let damage = read_incrementals(repository, &base, tip)?;
+                unless_wrong_directory(repository, full, damage)
+            }
         };
         match self.blocking(read).await? {
             None => self.update(|lineage| lineage.verify_incrementals(base, tip)).await,
@@ -54,7 +65,9 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         Ok(Step::Done)
     }
 
+    /// Reads the newest full backup. Once that is verified, runs the restore tests that are due.
     pub(super) async fn verify_full_or_test_restore(&self) -> StepResult {
+        // A damaged chain is about to be replaced, so there is no point in reading it.
         let Some(lineage) = self.as_verifier().filter(|lineage| !lineage.is_damaged()) else {
             return Ok(Step::Idle);
         };
@@ -73,6 +86,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         Ok(Step::Done)
     }
 
+    /// Reads a full backup, and records it as verified or as damaged.
     async fn verify_full(&self, full: &Link) -> Result<(), BackupError> {
         let link = full.clone();
         let read = move |repository: &Repository| {
@@ -88,6 +102,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         Ok(())
     }
 
+    /// Reports and records damage, so that the writer takes a full backup.
     async fn reject(&self, (name, error): Damage) {
         self.note_damage(&error);
         self.update(|lineage| lineage.reject(name)).await;
@@ -104,6 +119,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         self.age_of(last.at_ms) >= interval && self.age_of(full.name.taken_ms) >= interval / 2
     }
 
+    /// Restores the verified chain from `full` to `last`, and records the outcome. After damage, no
+    /// backup counts as verified any more. Other failures are returned, and leave no record.
     async fn test_restore(&self, full: &Link, last: &Link) -> Result<(), BackupError> {
         let at_ms = self.member.unix_ms();
         let outcome = match self.restore(full, last).await {
@@ -111,8 +128,9 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             // The writer may have pruned the chain meanwhile.
             Err(_) if self.lineage().full.as_ref() != Some(full) => return Ok(()),
             Err(error) if error.is_damage() => {
-                let landmark = full.name;
-                self.blocking(move |repository| repository.check_directory(landmark)).await?;
+                // Objects are also missing if the share was unmounted, which is no damage.
+                let name = full.name;
+                self.blocking(move |repository| repository.check_directory(name)).await?;
                 self.note_damage(&error);
                 TestOutcome::Failed
             }
@@ -135,11 +153,11 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     async fn restore(&self, full: &Link, last: &Link) -> Result<TestOutcome, BackupError> {
         let start = full.name.position;
         let catalog = self.blocking(move |repository| Catalog::since(repository, start)).await?;
-        let own = full.name.timeline().and_then(|id| catalog.timeline(id));
-        let best = own.and_then(|own| own.at(last.name.index()).next());
-        let (own, best) =
-            own.zip(best).ok_or_else(|| BackupError::damaged(last.name, "is missing"))?;
+        let missing = || BackupError::damaged(last.name, "is missing");
+        let own = full.name.timeline().and_then(|id| catalog.timeline(id)).ok_or_else(missing)?;
+        let best = own.best_at(last.name.index()).ok_or_else(missing)?;
 
+        // The test must not take the disk space or the memory that the member needs.
         let bytes = own.chain(best)?.backups().map(|backup| backup.bytes).sum();
         let mut restorer = match self.subject.restorer(bytes) {
             Ok(restorer) => restorer,
@@ -149,21 +167,27 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             }
         };
 
-        let (target, began) = (Target::at(own.clone(), best), self.runtime.now());
+        let target = Target::at(own.clone(), best);
+        let began = self.runtime.now();
         let restore = move |repository: &Repository| {
             restore_target(repository, target, Moment::Newest, |plan| restorer(repository, plan))
         };
         let (plan, ()) = self.blocking(restore).await?;
+
+        // A real restore would get around this damage, but the chain has to be replaced anyway.
         if let Some(problem) = plan.bypassed.first() {
             return Err(BackupError::damaged("the chain", format!("has a fault: {problem}")));
         }
-        let (revision, took) = (last.name.revision, self.runtime.now() - began);
+
+        let revision = last.name.revision;
+        let took = self.runtime.now() - began;
         tracing::info!(revision, bytes, ?took, "passed a restore test of the backups");
         Ok(TestOutcome::Passed)
     }
 }
 
-/// Reads the incremental backups from `tip` back to `base`, by their links.
+/// Reads the incremental backups from `tip` back to `base`, by their links. Returns the first
+/// damage that it meets, or `None` if all are intact.
 fn read_incrementals(
     repository: &Repository,
     base: &Link,
@@ -171,20 +195,24 @@ fn read_incrementals(
 ) -> Result<Option<Damage>, BackupError> {
     let mut link = tip;
     while link.digest != base.digest {
-        let name = link.name;
-        let read = repository.read_incremental(link.backup(), &mut io::sink());
-        let checked = read.and_then(|(digest, parent)| {
-            check_checksum(&name.to_string(), digest == link.digest)?;
-            let passes_base =
-                parent.name.index() <= base.name.index() && parent.digest != base.digest;
-            link = parent;
-            if passes_base { Err(BackupError::Unlinked(name.to_string())) } else { Ok(()) }
-        });
-        if let Some(damage) = damage_of(name, checked)? {
-            return Ok(Some(damage));
+        match read_parent(repository, &link, base) {
+            Ok(parent) => link = parent,
+            Err(error) => return damage_of(link.name, Err(error)),
         }
     }
     Ok(None)
+}
+
+/// Reads and checks the incremental backup of `link`, and returns its link to its predecessor.
+fn read_parent(repository: &Repository, link: &Link, base: &Link) -> Result<Link, BackupError> {
+    let (digest, parent) = repository.read_incremental(link.backup(), &mut io::sink())?;
+    check_checksum(&link.name.to_string(), digest == link.digest)?;
+
+    // The links have gone back as far as `base` without meeting it, so they never will.
+    if parent.name.index() <= base.name.index() && parent.digest != base.digest {
+        return Err(BackupError::Unlinked(link.name.to_string()));
+    }
+    Ok(parent)
 }
 
 /// Tells the damage of a backup from a failure to read it.
@@ -198,11 +226,15 @@ fn damage_of(
     }
 }
 
-/// Objects are also missing if this member's share was unmounted, which is no damage.
+/// Passes `damage` on, but fails instead if the directory has no trace of the `full` backup either.
+/// This member's share was then probably unmounted, which is no damage.
 fn unless_wrong_directory(
     repository: &Repository,
     full: BackupName,
     damage: Option<Damage>,
 ) -> Result<Option<Damage>, BackupError> {
-    damage.map(|damage| repository.check_directory(full).map(|()| damage)).transpose()
+    if damage.is_some() {
+        repository.check_directory(full)?;
+    }
+    Ok(damage)
 }

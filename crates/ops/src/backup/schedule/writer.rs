@@ -1,8 +1,8 @@
 //! Takes backups, and deletes old ones.
 //!
-//! Each incremental backup leads from the lineage's tip to the present state. The chain passes
-//! through the state of each full backup, so it goes on while that is uploaded, and also if that
-//! upload fails.
+//! Each incremental backup leads from the lineage's *tip*, the newest recorded backup, to the
+//! present state. The chain passes through the state of each full backup, so it goes on while that
+//! is uploaded, and also if that upload fails.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -15,7 +15,6 @@ use tokio::sync::Mutex;
 
 use super::survey::{has_newest_full, has_other_history};
 use super::{Schedule, Step, StepResult, TICK};
-use crate::backup::lineage::index_of;
 use crate::backup::{
     BackupError, BackupKind, BackupName, Catalog, Consensus, Digest, Lineage, Link, Repository,
     State, Subject,
@@ -35,16 +34,24 @@ const UNVERIFIED_MAX: usize = 64;
 
 /// What a writer keeps between its uploads.
 pub(super) struct Uploads<S: State> {
-    /// The summary of the last state that this member has backed up. Whoever changes the tip holds
-    /// the lock.
+    /// The digest and the summary of the last state that this member has backed up. Whoever changes
+    /// the tip holds the lock.
     summary: Mutex<Option<(Digest, Arc<S::Summary>)>>,
+    /// When the next incremental backup is due.
     incremental_due: Cell<Duration>,
     /// Indexes of backups, each with a time by which it has all that was committed.
     unverified: RefCell<VecDeque<(u64, Duration)>>,
     /// The latest such time of a verified backup.
     covered: Cell<Option<Duration>>,
-    /// The newest and the newest verified full backup at the last pruning, and its time.
-    pruned: Cell<Option<([Option<u64>; 2], Duration)>>,
+    pruned: Cell<Option<Pruning>>,
+}
+
+/// When this member has last pruned, and which full backups the retention then counted back from.
+#[derive(Clone, Copy)]
+struct Pruning {
+    at: Duration,
+    full_index: Option<u64>,
+    verified_full_index: Option<u64>,
 }
 
 impl<S: State> Default for Uploads<S> {
@@ -70,17 +77,24 @@ impl<S: State> Uploads<S> {
         unverified.push_back((index, as_of));
     }
 
-    /// The time by which the verified backups have all that was committed, if this member knows it.
-    pub(super) fn covered(&self, lineage: &Lineage, reports_lag: bool) -> Option<Duration> {
-        let verified = index_of(lineage.verified.as_ref());
+    /// Forgets the uploads that have been verified. Returns the time by which the verified backups
+    /// have all that was committed, if this member knows it and `reports_lag`.
+    pub(super) fn update_covered(&self, lineage: &Lineage, reports_lag: bool) -> Option<Duration> {
+        let Some(verified) = &lineage.verified else {
+            self.covered.set(None);
+            return None;
+        };
+
         let mut unverified = self.unverified.borrow_mut();
-        while let Some((_, as_of)) =
-            unverified.front().filter(|(index, _)| Some(*index) <= verified)
+        while let Some(&(index, as_of)) = unverified.front()
+            && index <= verified.name.index()
         {
-            self.covered.set(self.covered.get().max(Some(*as_of)));
             unverified.pop_front();
+            let covered = self.covered.get().unwrap_or(Duration::ZERO);
+            self.covered.set(Some(covered.max(as_of)));
         }
-        if verified.is_none() || !reports_lag {
+
+        if !reports_lag {
             self.covered.set(None);
         }
         self.covered.get()
@@ -98,8 +112,16 @@ struct Captured<S> {
     as_of: Duration,
 }
 
+/// Whether to upload an incremental backup that has no changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfUnchanged {
+    Skip,
+    Upload,
+}
+
 /// What has come of an attempt to extend the chain.
 enum Extension<S: State> {
+    /// The new incremental backup, which is not recorded yet, and the summary of its state.
     Uploaded(Link, Arc<S::Summary>),
     /// The tip has the same content.
     Needless,
@@ -119,16 +141,19 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     /// or is no longer the writer.
     async fn capture(&self) -> io::Result<Option<Captured<S::State>>> {
         let as_of = self.runtime.now();
-        if self.member.catch_up().await.is_err() {
-            return Ok(None);
-        }
+        let Ok(()) = self.member.catch_up().await else { return Ok(None) };
+
         let before = self.lineage();
         let state = Arc::new(self.subject.export().await?);
-
-        // The state comes after the record of the tip, which therefore is one of its ancestors.
-        let lineage = self.as_writer().filter(|lineage| lineage.tip == before.tip);
         let taken_ms = self.member.unix_ms();
-        Ok(lineage.map(|lineage| Captured { state, lineage, taken_ms, as_of }))
+
+        // A tip that was recorded before the export is an ancestor of the exported state. One that
+        // was recorded during the export need not be, so the attempt is given up.
+        let Some(lineage) = self.as_writer() else { return Ok(None) };
+        if lineage.tip != before.tip {
+            return Ok(None);
+        }
+        Ok(Some(Captured { state, lineage, taken_ms, as_of }))
     }
 
     fn name_of(&self, captured: &Captured<S::State>, kind: BackupKind) -> BackupName {
@@ -136,19 +161,35 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         self.repository.name(position, kind, captured.state.revision(), captured.taken_ms)
     }
 
+    /// The tip, if incremental backups are turned on and this member can continue the chain.
+    fn continuable_tip<'a>(&self, lineage: &'a Lineage) -> Option<&'a Link> {
+        if self.settings.incremental_interval.is_none() || !self.knows_chain(lineage) {
+            return None;
+        }
+        lineage.tip.as_ref()
+    }
+
+    /// Uploads and records the changes since the tip, once in each incremental interval.
     pub(super) async fn take_incremental_if_due(&self) -> StepResult {
         let Some(interval) = self.settings.incremental_interval else { return Ok(Step::Idle) };
-        let (now, due) = (self.runtime.now(), self.uploads.incremental_due.get());
-        let has_chain = |lineage: Rc<Lineage>| lineage.tip.is_some() && self.knows_chain(&lineage);
-        if now < due || !self.as_writer().is_some_and(has_chain) {
+        let now = self.runtime.now();
+        let due = self.uploads.incremental_due.get();
+        if now < due {
             return Ok(Step::Idle);
         }
-        self.uploads.incremental_due.set(now.max(due + TICK) - TICK + interval);
+        if self.as_writer().is_none_or(|lineage| self.continuable_tip(&lineage).is_none()) {
+            return Ok(Step::Idle);
+        }
+
+        // This step is up to a tick late, which must not add up. So the next interval counts from
+        // `due`. After a longer delay it counts from a tick ago, so that no burst follows.
+        let start = if now > due + TICK { now.saturating_sub(TICK) } else { due };
+        self.uploads.incremental_due.set(start + interval);
 
         let mut summary = self.uploads.summary.lock().await;
         let Some(captured) = self.capture().await? else { return Ok(Step::Idle) };
         let Some(tip) = captured.lineage.tip.clone() else { return Ok(Step::Idle) };
-        let extension = self.extend(&captured, &tip, summary.as_ref(), false).await?;
+        let extension = self.extend(&captured, &tip, summary.as_ref(), IfUnchanged::Skip).await?;
 
         // The store frees no space while the state is held, and a record may have to wait.
         let as_of = captured.as_of;
@@ -158,32 +199,42 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
                 *summary = Some((link.digest.clone(), new));
                 self.record_incremental(&tip, &link, as_of).await;
             }
+            // The tip still has all that was committed, so the lag falls without an upload.
             Extension::Needless => self.uploads.note(tip.name.index(), as_of),
+            // A new survey finds out whether the chain is damaged or the directory is another one.
             Extension::Impossible => self.surveys.forget(),
         }
         Ok(Step::Done)
     }
 
-    /// Uploads the changes since `tip`. With `is_for_full`, it does so even if there are none.
+    /// Uploads the changes from `tip` to the captured state, without recording them.
     async fn extend(
         &self,
         captured: &Captured<S::State>,
         tip: &Link,
         summary: Option<&(Digest, Arc<<S::State as State>::Summary>)>,
-        is_for_full: bool,
+        if_unchanged: IfUnchanged,
     ) -> io::Result<Extension<S::State>> {
         let name = self.name_of(captured, BackupKind::Incremental { after: tip.name.index() });
-        let summary = summary.filter(|(of, _)| *of == tip.digest).map(|(_, own)| Arc::clone(own));
-        let (state, tip) = (Arc::clone(&captured.state), tip.clone());
+
+        // The summary is of no use unless the tip is the backup that this member has taken last.
+        let summary = match summary {
+            Some((digest, summary)) if *digest == tip.digest => Some(Arc::clone(summary)),
+            _ => None,
+        };
+
+        let state = Arc::clone(&captured.state);
+        let tip = tip.clone();
         self.blocking(move |repository| {
             let earlier = (tip.name.revision, summary.as_deref());
-            if !is_for_full && !state.has_changed_since(earlier) {
+            if if_unchanged == IfUnchanged::Skip && !state.has_changed_since(earlier) {
                 return Ok(Extension::Needless);
             }
             // This shows at once if another directory has taken this one's place.
             if !repository.bucket.contains(&tip.name.to_string())? {
                 return Ok(Extension::Impossible);
             }
+
             let write = |out: &mut dyn io::Write| state.write_changes(earlier, out);
             let link = repository.put_incremental(name, &tip, Box::new(write))?;
             Ok(Extension::Uploaded(link, Arc::new(state.summary())))
@@ -191,6 +242,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         .await
     }
 
+    /// Makes `link` the tip, unless this member has lost its duty or `parent` is no longer the tip.
     async fn record_incremental(&self, parent: &Link, link: &Link, as_of: Duration) {
         self.writing.note_success();
         self.update(|lineage| {
@@ -204,15 +256,28 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
 
     fn is_full_due(&self, lineage: &Lineage) -> bool {
         let Some(full) = &lineage.full else { return true };
-        if !self.knows_chain(lineage) || full.name.index() < self.surveys.full_index_min.get() {
+
+        // This member has another key or directory, so it has to begin a new chain.
+        if !self.knows_chain(lineage) {
+            return true;
+        }
+        // A survey has found a newer manual backup, or that another cluster has ended the timeline.
+        if full.name.index() < self.surveys.full_index_min.get() {
             return true;
         }
 
         let age = self.age_of(full.name.taken_ms);
+        if age >= self.settings.interval {
+            return true;
+        }
+
+        // The first repair begins at once, and the next ones after 1, 3, 7 and so on pauses.
         let repair_pause = REPAIR_PAUSE * ((1 << lineage.repairs.min(16)) - 1);
-        age >= self.settings.interval || (lineage.is_damaged() && age >= repair_pause)
+        lineage.is_damaged() && age >= repair_pause
     }
 
+    /// Uploads and records a full backup if one is due. It lies within the present chain if that
+    /// can go on, and otherwise begins a new chain.
     pub(super) async fn take_full_if_due(&self) -> StepResult {
         if !self.as_writer().is_some_and(|lineage| self.is_full_due(&lineage)) {
             return Ok(Step::Idle);
@@ -220,64 +285,88 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         let mut summary = self.uploads.summary.lock().await;
         let Some(captured) = self.capture().await? else { return Ok(Step::Idle) };
 
-        // The chain gets the same state first, unless it cannot go on.
+        // First extend the chain to the same state, even without changes. The full backup then
+        // takes that incremental backup's digest, so that later ones continue either of the two.
         let mut before = Lineage::clone(&captured.lineage);
-        let is_continuous = self.settings.incremental_interval.is_some();
-        let mut digest = None;
-        if let Some(tip) = before.tip.clone().filter(|_| is_continuous && self.knows_chain(&before))
-            && let Extension::Uploaded(link, new) =
-                self.extend(&captured, &tip, summary.as_ref(), true).await?
-        {
-            *summary = Some((link.digest.clone(), new));
-            self.record_incremental(&tip, &link, captured.as_of).await;
-            if self.lineage().tip.as_ref() != Some(&link) {
-                return Ok(Step::Idle);
+        let mut digest_in_chain = None;
+        if let Some(tip) = self.continuable_tip(&captured.lineage) {
+            let extension =
+                self.extend(&captured, tip, summary.as_ref(), IfUnchanged::Upload).await?;
+            if let Extension::Uploaded(link, new) = extension {
+                *summary = Some((link.digest.clone(), new));
+                self.record_incremental(tip, &link, captured.as_of).await;
+
+                // The lineage has refused the record, so another member has taken over.
+                if self.lineage().tip.as_ref() != Some(&link) {
+                    return Ok(Step::Idle);
+                }
+                digest_in_chain = Some(link.digest.clone());
+                before.tip = Some(link);
             }
-            digest = Some(link.digest.clone());
-            before.tip = Some(link);
         }
 
-        // Incremental backups go on meanwhile, unless this one begins a new chain.
-        let mut summary = digest.is_none().then_some(summary);
-        let (state, as_of) = (Arc::clone(&captured.state), captured.as_of);
-        let full = self.upload_full(captured, digest).await?;
-        if let Some(summary) = summary.as_mut().filter(|_| is_continuous) {
-            let new = self.runtime.compute(move || Arc::new(state.summary())).await;
-            **summary = Some((full.digest.clone(), new));
+        // Within a chain, release the lock, so that incremental backups go on during the upload. A
+        // backup that begins a new chain becomes the tip, so they have to wait until it is
+        // recorded.
+        let mut summary = if digest_in_chain.is_some() {
+            drop(summary);
+            None
         } else {
-            drop(state);
+            Some(summary)
+        };
+        let state = Arc::clone(&captured.state);
+        let as_of = captured.as_of;
+        let full = self.upload_full(captured, digest_in_chain).await?;
+
+        // The first incremental backup of a new chain needs the summary of this state. In any case
+        // the state is released before the record, because the store frees no space meanwhile.
+        let is_continuous = self.settings.incremental_interval.is_some();
+        match &mut summary {
+            Some(summary) if is_continuous => {
+                let new = self.runtime.compute(move || Arc::new(state.summary())).await;
+                **summary = Some((full.digest.clone(), new));
+            }
+            _ => drop(state),
         }
+
         self.record_full(&before, &full, as_of).await;
         Ok(Step::Done)
     }
 
+    /// Stores the captured state as a full backup, without recording it. `digest` is that of the
+    /// incremental backup with the same state, if there is one.
     async fn upload_full(
         &self,
         captured: Captured<S::State>,
         digest: Option<Digest>,
     ) -> Result<Link, BackupError> {
         let name = self.name_of(&captured, BackupKind::Full);
-        let (state, lineage) = (captured.state, Lineage::clone(&captured.lineage));
+        let state = captured.state;
+        let lineage = Lineage::clone(&captured.lineage);
         let landmark = self.surveys.landmark.get();
         self.blocking(move |repository| {
             // A share may be unmounted at any time, and the directory beneath must get no backup.
-            let check_directory =
-                || landmark.map_or(Ok(()), |full| repository.check_directory(full));
+            // So look for a backup that the survey saw, before the upload and before the manifest.
+            let check_directory = || match landmark {
+                Some(full) => repository.check_directory(full),
+                None => Ok(()),
+            };
             check_directory()?;
+
             let write = Box::new(|out: &mut dyn io::Write| state.write(out));
+            let object = name.to_string();
             let (bytes, digest) =
-                repository.put_full(&name.to_string(), (&lineage, digest), write, |_| {
-                    check_directory()
-                })?;
+                repository.put_full(&object, &lineage, digest, write, |_| check_directory())?;
             Ok(Link { name, bytes, digest })
         })
         .await
     }
 
+    /// Logs and records a full backup, whose upload began when the lineage was `before`.
     async fn record_full(&self, before: &Lineage, full: &Link, as_of: Duration) {
         let location = &self.settings.location;
-        let (url, took) =
-            (location.with_object(&full.name.to_string()), self.runtime.now() - as_of);
+        let url = location.with_object(&full.name.to_string());
+        let took = self.runtime.now() - as_of;
         tracing::info!(location = %url, bytes = full.bytes, ?took, "took a backup");
         let directory = location.to_string();
         if before.full.is_some() && self.surveys.lacks_full.get() {
@@ -292,19 +381,28 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     /// Prunes whenever a full backup was taken or verified, and at least once in each interval. So
     /// it also makes room in a bucket that is too full for the next backup.
     pub(super) async fn prune_if_due(&self) -> StepResult {
-        let Some(lineage) = self.as_writer().filter(|lineage| self.knows_chain(lineage)) else {
-            return Ok(Step::Idle);
-        };
-        let fulls = [&lineage.full, &lineage.verified_full].map(|link| index_of(link.as_ref()));
-        let now = self.runtime.now();
-        let is_done = |(then, at)| then == fulls && now < at + self.settings.interval;
-        if self.uploads.pruned.get().is_some_and(is_done) {
+        let Some(lineage) = self.as_writer() else { return Ok(Step::Idle) };
+        if !self.knows_chain(&lineage) {
             return Ok(Step::Idle);
         }
 
-        let (retention, lineage) = (self.settings.retention, Lineage::clone(&lineage));
+        let pruning = Pruning {
+            at: self.runtime.now(),
+            full_index: lineage.full.as_ref().map(|full| full.name.index()),
+            verified_full_index: lineage.verified_full.as_ref().map(|full| full.name.index()),
+        };
+        if let Some(last) = self.uploads.pruned.get()
+            && last.full_index == pruning.full_index
+            && last.verified_full_index == pruning.verified_full_index
+            && pruning.at < last.at + self.settings.interval
+        {
+            return Ok(Step::Idle);
+        }
+
+        let retention = self.settings.retention;
+        let lineage = Lineage::clone(&lineage);
         let left = self.blocking(move |repository| retention.prune(repository, &lineage)).await?;
-        self.uploads.pruned.set(Some((fulls, now)));
+        self.uploads.pruned.set(Some(pruning));
         self.status.update(|figures| figures.expired_objects = left);
         Ok(Step::Done)
     }
@@ -323,7 +421,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         }
 
         let upload = async {
-            let (state, taken_ms) = (self.subject.export().await?, self.member.unix_ms());
+            let state = self.subject.export().await?;
+            let taken_ms = self.member.unix_ms();
             self.blocking(move |repository| {
                 upload_unrecorded(repository, &lineage, &state, taken_ms)
             })
@@ -336,6 +435,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
                 Err(io::Error::from(io::ErrorKind::TimedOut).into())
             }
         };
+
         match uploaded {
             Ok(Some(name)) => tracing::info!(%name, "backed up the last changes"),
             Ok(None) => {}
@@ -357,12 +457,16 @@ fn upload_unrecorded<S: State>(
 ) -> Result<Option<BackupName>, BackupError> {
     let Some(tip) = &lineage.tip else { return Ok(None) };
     let catalog = Catalog::since(repository, tip.name.position)?;
-    let own = lineage.timeline.and_then(|id| catalog.timeline(id));
-    let own =
-        own.filter(|_| has_newest_full(&catalog, lineage)).ok_or(BackupError::WrongDirectory)?;
+    let own = match catalog.timeline_of(lineage) {
+        Some(own) if has_newest_full(&catalog, lineage) => own,
+        _ => return Err(BackupError::WrongDirectory),
+    };
+
+    // The writer, or another member that is stopping, has uploaded as much already.
     if own.newest().index() >= state.index() {
         return Ok(None);
     }
+    // The changes are of no use without the tip, and must not join another history's backups.
     if has_other_history(own, lineage) || !own.backups.contains(&tip.backup()) {
         return Err(BackupError::damaged(tip.name, "is missing, or another history continues it"));
     }
