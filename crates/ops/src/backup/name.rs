@@ -5,7 +5,12 @@
 //! changes/8e9e05c52164694d-1f3a9c07/00000000000000005230-after5200-r4739-tTAG-TIME
 //! ```
 //!
-//! TIME is such as `20261231T013000.250Z`. TAG has 16 hexadecimal digits.
+//! The first is a full backup of revision 4711, at the index 5200 of the timeline
+//! `8e9e05c52164694d-1f3a9c07`. The second is an incremental backup that leads from there to the
+//! index 5230. TIME is such as `20261231T013000.250Z`. TAG has 16 hexadecimal digits.
+//!
+//! A manual backup ends in `-manual.db`, and its name lacks the timeline and the index if the
+//! cluster has no timeline. The name of any encrypted backup also ends in `.age`.
 
 use std::fmt;
 
@@ -15,7 +20,7 @@ use serde::{Deserialize, Serialize};
 /// The basic format of ISO 8601.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 
-/// The folder that has a folder of incremental backups for each timeline.
+/// The directory that has a directory of incremental backups for each timeline.
 pub(super) const INCREMENTALS: &str = "changes/";
 
 /// Names a *backup timeline*: the backups of one history, from a cluster's bootstrap or restore on.
@@ -31,7 +36,7 @@ pub struct TimelineId {
 
 /// One committed state of a timeline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Place {
+pub struct TimelinePosition {
     /// The timeline.
     pub timeline: TimelineId,
     /// The state's log index, or another number that rises with it.
@@ -57,7 +62,7 @@ pub enum BackupKind {
 #[serde(into = "String", try_from = "String")]
 pub struct BackupName {
     /// `None` for a manual backup of a cluster without a schedule.
-    pub place: Option<Place>,
+    pub position: Option<TimelinePosition>,
     /// What it holds.
     pub kind: BackupKind,
     /// The revision of its state.
@@ -78,20 +83,21 @@ impl TimelineId {
         let (cluster, number) = text.split_once('-')?;
         let cluster = u64::from_str_radix(cluster, 16).ok()?;
         let id = TimelineId { cluster, number: u32::from_str_radix(number, 16).ok()? };
-        Some(id).filter(|id| id.to_string() == text)
+        // Another spelling would name another directory.
+        (id.to_string() == text).then_some(id)
     }
 
-    /// The folder of its incremental backups.
-    pub(super) fn folder(self) -> String {
+    /// The directory of its incremental backups.
+    pub(super) fn directory(self) -> String {
         format!("{INCREMENTALS}{self}/")
     }
 }
 
-impl Place {
+impl TimelinePosition {
     /// How the names of the incremental backups with this state begin. Their order is that of the
     /// indexes.
     pub(super) fn prefix(self) -> String {
-        format!("{}{:020}", self.timeline.folder(), self.index)
+        format!("{}{:020}", self.timeline.directory(), self.index)
     }
 }
 
@@ -100,48 +106,59 @@ impl BackupName {
     #[must_use]
     pub fn parse(text: &str) -> Option<BackupName> {
         let number = |part: &str, prefix| part.strip_prefix(prefix)?.parse::<u64>().ok();
-        let place = |cluster, random, index| {
-            Some(Place { timeline: TimelineId::parse(&format!("{cluster}-{random}"))?, index })
+        let position = |cluster, random, index| {
+            Some(TimelinePosition {
+                timeline: TimelineId::parse(&format!("{cluster}-{random}"))?,
+                index,
+            })
         };
 
         let stem = text.trim_end_matches(".age").trim_end_matches(".db");
         let parts: Vec<_> = stem.split(['-', '/']).collect();
-        let (taken, revision, tag, place, kind) = match parts[..] {
+        let (taken, revision, tag, position, kind) = match parts[..] {
             [taken, revision, tag, "manual"] => (taken, revision, tag, None, BackupKind::Manual),
             ["changes", cluster, random, index, after, revision, tag, taken] => {
                 let kind = BackupKind::Incremental { after: number(after, "after")? };
-                (taken, revision, tag, Some(place(cluster, random, number(index, "")?)?), kind)
+                (taken, revision, tag, Some(position(cluster, random, number(index, "")?)?), kind)
             }
             [taken, revision, tag, cluster, random, index, ref rest @ ..] => {
                 let kind = if rest.is_empty() { BackupKind::Full } else { BackupKind::Manual };
-                (taken, revision, tag, Some(place(cluster, random, number(index, "i")?)?), kind)
+                (taken, revision, tag, Some(position(cluster, random, number(index, "i")?)?), kind)
             }
             _ => return None,
         };
 
         let taken = NaiveDateTime::parse_from_str(taken, TIME_FORMAT).ok()?;
         let name = BackupName {
-            place,
+            position,
             kind,
             revision: number(revision, "r")?,
             taken_ms: taken.and_utc().timestamp_millis().try_into().ok()?,
             is_encrypted: text.ends_with(".age"),
             tag: u64::from_str_radix(tag.strip_prefix('t')?, 16).ok()?,
         };
-        // Another spelling would name another object.
-        (name.to_string() == text && name.after() < Some(name.index())).then_some(name)
+
+        // Another spelling, such as a leading zero, would name another object.
+        if name.to_string() != text {
+            return None;
+        }
+        // Each step back along a chain must lower the index, or the chain could be a loop.
+        if name.after().is_some_and(|after| after >= name.index()) {
+            return None;
+        }
+        Some(name)
     }
 
     /// Its timeline, if it has one.
     #[must_use]
     pub fn timeline(&self) -> Option<TimelineId> {
-        self.place.map(|place| place.timeline)
+        self.position.map(|position| position.timeline)
     }
 
     /// The index of its state; 0 without a timeline.
     #[must_use]
     pub fn index(&self) -> u64 {
-        self.place.map_or(0, |place| place.index)
+        self.position.map_or(0, |position| position.index)
     }
 
     /// The index of its predecessor, if it is an incremental backup.
@@ -151,6 +168,11 @@ impl BackupName {
             BackupKind::Incremental { after } => Some(after),
             BackupKind::Manual | BackupKind::Full => None,
         }
+    }
+
+    /// Whether it holds only changes, and not the whole state.
+    pub(super) fn is_incremental(&self) -> bool {
+        matches!(self.kind, BackupKind::Incremental { .. })
     }
 
     /// Its time in the format of RFC 3339.
@@ -193,12 +215,12 @@ impl fmt::Display for BackupName {
         let BackupName { revision, tag, .. } = self;
         let taken = i64::try_from(self.taken_ms).ok().and_then(DateTime::from_timestamp_millis);
         let taken = taken.unwrap_or_default().format(TIME_FORMAT);
-        match (self.place, self.kind) {
+        match (self.position, self.kind) {
             (None, _) => write!(f, "{taken}-r{revision}-t{tag:016x}-manual.db")?,
-            (Some(place), BackupKind::Incremental { after }) => {
-                write!(f, "{}-after{after}-r{revision}-t{tag:016x}-{taken}", place.prefix())?;
+            (Some(position), BackupKind::Incremental { after }) => {
+                write!(f, "{}-after{after}-r{revision}-t{tag:016x}-{taken}", position.prefix())?;
             }
-            (Some(Place { timeline, index }), kind) => {
+            (Some(TimelinePosition { timeline, index }), kind) => {
                 let mark = if kind == BackupKind::Manual { "-manual" } else { "" };
                 write!(f, "{taken}-r{revision}-t{tag:016x}-{timeline}-i{index}{mark}.db")?;
             }

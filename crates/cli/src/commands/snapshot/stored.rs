@@ -7,8 +7,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use jangada_ops::backup::{
-    self, Backup, BackupError, BackupKind, Catalog, Key, Location, Moment, Repository, RestorePlan,
-    Span, Timeline, TimelineId,
+    self, Backup, BackupError, BackupKind, Catalog, Chain, Key, Location, Moment, Repository,
+    RestorePlan, Timeline, TimelineId,
 };
 use jangada_ops::timestamp;
 use serde_json::json;
@@ -28,16 +28,10 @@ impl From<BackupError> for Failure {
     }
 }
 
-/// The repository of `place`; `None` if that is a plain file without a key.
-pub(super) fn repository_of(place: &Path, key: &BackupKey) -> Result<Option<Repository>, Failure> {
-    let text = place.to_string_lossy();
-    let is_timeline =
-        !place.exists() && text.rsplit('/').next().and_then(TimelineId::parse).is_some();
-    if !text.contains("://")
-        && !text.ends_with('/')
-        && !is_timeline
-        && key.backup_key_file.is_none()
-    {
+/// The repository of `path`; `None` if that is a plain file without a key.
+pub(super) fn repository_of(path: &Path, key: &BackupKey) -> Result<Option<Repository>, Failure> {
+    let text = path.to_string_lossy();
+    if is_plain_file(path) && key.backup_key_file.is_none() {
         return Ok(None);
     }
     if text == "-" {
@@ -49,23 +43,36 @@ pub(super) fn repository_of(place: &Path, key: &BackupKey) -> Result<Option<Repo
     Ok(Some(Repository::open(&Location::parse(&text)?, key)?))
 }
 
+/// Whether `path` names a local file, and not a URL, a directory of backups, or a timeline in one.
+fn is_plain_file(path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    if text.contains("://") || text.ends_with('/') {
+        return false;
+    }
+
+    // A timeline is written like a file in its directory, but no such file exists.
+    let ends_in_timeline = text.rsplit('/').next().and_then(TimelineId::parse).is_some();
+    !ends_in_timeline || path.exists()
+}
+
 /// A snapshot file. A temporary one is deleted on drop.
 pub(super) struct Fetched {
     pub(super) path: PathBuf,
-    /// How it was chosen, if it is from a folder.
+    /// How it was chosen, if it is from a directory.
     pub(super) plan: RestorePlan,
-    _folder: Option<TempDir>,
+    _directory: Option<TempDir>,
 }
 
 fn temporary() -> Result<Fetched, Failure> {
-    let folder = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir();
-    let folder = folder.map_err(|error| {
+    let directory =
+        tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir();
+    let directory = directory.map_err(|error| {
         Failure::Failed(format!("{error}; set TMPDIR to a directory with room for the snapshot"))
     })?;
     Ok(Fetched {
-        path: folder.path().join("snapshot.db"),
+        path: directory.path().join("snapshot.db"),
         plan: RestorePlan::default(),
-        _folder: Some(folder),
+        _directory: Some(directory),
     })
 }
 
@@ -76,30 +83,45 @@ pub(super) fn save(
 ) -> Result<(Saved, i64, String), Failure> {
     let file = temporary()?;
     let (saved, revision) = save_within(options, &file.path, None)?.expect("it is no pipe");
+
+    // The backup is named after its state, unless the URL names an object.
     let status = jangada_server::etcd_file::status(&file.path)?;
     let name = repository.name(
-        status.lineage.place_at(status.index),
+        status.lineage.position_at(status.index),
         BackupKind::Manual,
         revision.max(status.compacted).max(1).unsigned_abs(),
         timestamp::unix_ms(),
     );
-    let name = repository.location().object().map_or(name.to_string(), str::to_owned);
+    let name = match repository.location().object() {
+        Some(object) => object.to_owned(),
+        None => name.to_string(),
+    };
+
     let copy = |out: &mut dyn Write| io::copy(&mut File::open(&file.path)?, out).map(drop);
     repository.save(&name, &status.lineage, copy)?;
     Ok((saved, revision, repository.location().with_object(&name).to_string()))
 }
 
-/// The snapshot at `place` as a plain file. Of a folder, it takes the state at `moment`.
-pub(super) fn fetch(place: &Path, moment: Moment, key: &RestoreKey) -> Result<Fetched, Failure> {
-    let Some(repository) = repository_of(place, &key.key)? else {
+/// The snapshot at `path` as a plain file. Of a directory, it takes the state at `moment`.
+pub(super) fn fetch(path: &Path, moment: Moment, key: &RestoreKey) -> Result<Fetched, Failure> {
+    let Some(repository) = repository_of(path, &key.key)? else {
         if moment != Moment::Newest {
-            return Err(Failure::Usage("--to needs a folder of backups, which ends in /".into()));
+            return Err(Failure::Usage(
+                "--to needs a directory of backups, which ends in /".into(),
+            ));
         }
-        return Ok(Fetched { path: place.to_owned(), plan: RestorePlan::default(), _folder: None });
+        return Ok(Fetched {
+            path: path.to_owned(),
+            plan: RestorePlan::default(),
+            _directory: None,
+        });
     };
     let repository = repository.allow_unauthenticated(key.allow_unauthenticated_backup);
-    let (location, file) = (repository.location(), temporary()?);
+    let location = repository.location();
+    let file = temporary()?;
 
+    // If a backup is damaged, the restore may call this again with another plan. Each attempt
+    // begins with empty files.
     let attempt = |plan: &RestorePlan| {
         tell!("Fetching {}", location.with_object(&plan.to_string()));
         plan.notes().for_each(|note| tell!("Warning: {note}"));
@@ -108,7 +130,8 @@ pub(super) fn fetch(place: &Path, moment: Moment, key: &RestoreKey) -> Result<Fe
                 tell!("Fetched {done} of {} incremental backups", plan.incrementals.len());
             }
         };
-        let (mut scratch, mut out) = (tempfile::tempfile()?, File::create(&file.path)?);
+        let mut scratch = tempfile::tempfile()?;
+        let mut out = File::create(&file.path)?;
         jangada_etcd::etcd_file::fetch(&repository, plan, (&mut scratch, &mut out), progress)
     };
     let fetched = backup::restore(&repository, moment, attempt)?;
@@ -118,19 +141,19 @@ pub(super) fn fetch(place: &Path, moment: Moment, key: &RestoreKey) -> Result<Fe
 
 /// A row of `snapshot list`.
 struct Listed<'a> {
-    span: Span,
+    chain: Chain,
     timeline: Option<&'a Timeline>,
     state: &'static str,
 }
 
-/// Prints the full backups in a folder with their spans, oldest first. Tells of what would stop a
-/// restore.
+/// Prints the full backups in a directory with their chains, oldest first. Tells of what would stop
+/// a restore.
 pub(super) fn list(
     options: &arguments::Client,
-    folder: &str,
+    directory: &str,
     key: &BackupKey,
 ) -> Result<(), Failure> {
-    let location = Location::of_folder(folder)?;
+    let location = Location::of_directory(directory)?;
     let key = key.backup_key_file.as_deref().map(Key::read).transpose()?;
     let catalog = Catalog::of(&Repository::open(&location, key)?).map_err(BackupError::from)?;
 
@@ -147,33 +170,41 @@ pub(super) fn list(
         Format::Json => output::print_json(&rows.iter().map(|row| row.json(&location)).collect())?,
     }
 
+    warn_of_obstacles(&catalog, &location);
+    Ok(())
+}
+
+/// Tells of what would stop a restore: missing backups, foreign objects, and several timelines.
+fn warn_of_obstacles(catalog: &Catalog, location: &Location) {
     for gap in catalog.timelines.iter().flat_map(Timeline::gaps) {
         tell!("Warning: {gap}");
     }
     for name in &catalog.foreign {
         tell!("Warning: {name} is foreign: it was written with another key, or by another program");
     }
-    let living: Vec<_> =
-        catalog.living().map(|living| format!("{location}{}", living.id)).collect();
-    if living.len() > 1 {
-        tell!("Warning: a restore will wait, because {}", BackupError::Ambiguous(living));
+    let active: Vec<_> =
+        catalog.active().map(|active| format!("{location}{}", active.id)).collect();
+    if active.len() > 1 {
+        tell!("Warning: a restore will wait, because {}", BackupError::Ambiguous(active));
     }
-    Ok(())
 }
 
+/// One row for each full backup with its chain, and one for each backup that lacks its manifest.
 fn rows_of(catalog: &Catalog) -> Vec<Listed<'_>> {
     let alone = |full: &Backup, state| Listed {
-        span: Span { full: *full, incrementals: Vec::new() },
+        chain: Chain { full: *full, incrementals: Vec::new() },
         timeline: None,
         state,
     };
     let mut rows: Vec<_> =
-        catalog.loose.iter().map(|full| alone(full, "without a timeline")).collect();
+        catalog.without_timeline.iter().map(|full| alone(full, "without a timeline")).collect();
     for timeline in &catalog.timelines {
-        let state = if catalog.is_living(timeline) { "living" } else { "ended" };
-        let spans = timeline.spans().into_iter();
-        rows.extend(spans.map(|span| Listed { span, timeline: Some(timeline), state }));
+        let state = if catalog.is_active(timeline) { "active" } else { "ended" };
+        let chains = timeline.chains().into_iter();
+        rows.extend(chains.map(|chain| Listed { chain, timeline: Some(timeline), state }));
     }
+
+    // Of the leftovers, list only the backups themselves, and no drafts or manifests.
     let unfinished = catalog.leftovers.iter().filter(|(object, of)| *object == of.name.to_string());
     rows.extend(unfinished.map(|(_, backup)| alone(backup, "incomplete")));
     rows
@@ -181,14 +212,14 @@ fn rows_of(catalog: &Catalog) -> Vec<Listed<'_>> {
 
 impl Listed<'_> {
     fn cells(&self) -> Vec<String> {
-        let Span { full: Backup { name, bytes }, incrementals } = &self.span;
+        let Chain { full: Backup { name, bytes }, incrementals } = &self.chain;
         let end = incrementals.last().map(|last| format!(" to {}", last.name.moment()));
-        let span = name.moment() + &end.unwrap_or_default();
-        vec![name.to_string(), output::bytes_text(*bytes), self.state.to_owned(), span]
+        let restores = name.moment() + &end.unwrap_or_default();
+        vec![name.to_string(), output::bytes_text(*bytes), self.state.to_owned(), restores]
     }
 
     fn json(&self, location: &Location) -> serde_json::Value {
-        let Span { full: full @ Backup { name, bytes }, incrementals } = &self.span;
+        let Chain { full: full @ Backup { name, bytes }, incrementals } = &self.chain;
         let last = incrementals.last().unwrap_or(full).name;
         let parent = self.timeline.and_then(Timeline::parent);
         let parent = parent
