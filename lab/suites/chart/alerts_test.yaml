@@ -25,7 +25,7 @@ tests:
       - {series: 'jangada_backup_failures_total{job="jangada"}', values: 0+1x60}
       - {series: 'jangada_backup_lag_seconds{job="jangada"}', values: 0+60x60}
       - {series: 'jangada_backup_continuous_interval_seconds{job="jangada"}', values: 5x60}
-      - {series: 'jangada_backup_other_lines{job="jangada"}', values: 1x60}
+      - {series: 'jangada_backup_other_timelines{job="jangada"}', values: 1x60}
       - {series: 'jangada_backup_wrong_directory{job="jangada"}', values: 1x60}
       - {series: 'jangada_backup_wrong_key{job="jangada"}', values: 1x60}
       - {series: 'jangada_backup_damages_total{job="jangada"}', values: 0x20 1x40}

@@ -116,7 +116,7 @@ groups:
           summary: "A restore of {{ $labels.job }} would lose more than a minute."
           description: The bucket is slow or fails, or no second member can read it. See the logs.
       - alert: JangadaBackupDirectoryShared
-        expr: max by (namespace, job) (jangada_backup_other_lines{job="jangada"}) > 0
+        expr: max by (namespace, job) (jangada_backup_other_timelines{job="jangada"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:

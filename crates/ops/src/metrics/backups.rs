@@ -168,7 +168,7 @@ impl BackupFigures {
                 f64::from(self.has_wrong_directory),
             ),
             (
-                "jangada_backup_other_lines",
+                "jangada_backup_other_timelines",
                 "The active backup timelines of other clusters in the directory.",
                 self.other_timelines as f64,
             ),
