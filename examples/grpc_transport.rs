@@ -11,11 +11,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::uri::PathAndQuery;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use jangada::net::custom::MESSAGE_BYTES_MAX;
-use jangada::{
-    Bytes, Config, ConnectionClass, Context, Inbox, Node, NodeId, Peer, PeerTransport, QueueFull,
-    Session, StateMachine,
-};
+use jangada::backend::{ConnectionClass, Inbox, MESSAGE_BYTES_MAX, Peer, PeerTransport, QueueFull};
+use jangada::{Bytes, Config, Context, Node, NodeId, Session, StateMachine};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tonic::transport::{Channel, Endpoint};

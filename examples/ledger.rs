@@ -5,8 +5,8 @@ use std::net::TcpListener;
 use std::path::Path;
 
 use jangada::{
-    Batch, Config, Durable, DurableStateMachine, DurableView, Node, NodeId, Replicated,
-    StorageError, View,
+    CommandBatch, Config, Durable, DurableStateMachine, DurableView, Node, NodeId, Replicated,
+    SnapshotView, StorageError,
 };
 use redb::{
     Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, Table, TableDefinition,
@@ -76,7 +76,7 @@ impl Replicated for Ledger {
 }
 
 impl DurableStateMachine for Ledger {
-    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError> {
+    fn apply(&mut self, batch: CommandBatch<'_, Self>) -> Result<(), StorageError> {
         let mut transaction = self.0.begin_write()?;
         // The Raft log has synced the commands already.
         transaction.set_durability(Durability::None)?;
@@ -106,7 +106,7 @@ impl DurableStateMachine for Ledger {
 
     fn view(&mut self, _scratch: &Path) -> Result<DurableView, StorageError> {
         let transaction = self.0.begin_read()?;
-        Ok(DurableView::Stream(View::new(move |output| {
+        Ok(DurableView::Stream(SnapshotView::new(move |output| {
             write_rows(&transaction, output).map_err(io::Error::other)
         })))
     }

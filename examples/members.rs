@@ -1,4 +1,4 @@
-//! A cluster that changes while it runs: one founder, a member that joins, and a founder that
+//! A cluster that changes while it runs: one member bootstraps it, a second joins, and the first
 //! leaves.
 //!
 //! Run it with `cargo run -p jangada --example members`. Usually each member is a process on its
@@ -30,17 +30,17 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (one, two) = (free_address()?, free_address()?);
     let config = Config::builder(NodeId(1), folder.path().join("1")).members([(NodeId(1), &one)]);
     let first = Node::start(config.build()?, Counter(0)).await?;
-    println!("the founder counts to {}", first.handle().propose(40).await?);
+    println!("the first member counts to {}", first.handle().propose(40).await?);
 
     // The start waits until the member is added, and the addition until the member has caught up.
-    // Later starts use the same configuration, even when the founder is gone.
+    // Later starts use the same configuration, even when the first member is gone.
     let config = Config::builder(NodeId(2), folder.path().join("2")).address(&two).join(&one);
     let starting = Node::start(config.build()?, Counter(0));
     first.handle().add_member(NodeId(2), &two).await?;
     let second = starting.await?;
 
     second.handle().remove_member(NodeId(1)).await?;
-    println!("the founder has stopped: {}", first.stopped().await);
+    println!("the first member has stopped: {}", first.stopped().await);
     let count = second.handle().session().await?.propose(2).await?;
     println!("the second member counts on to {count}");
     assert_eq!(count, 42);

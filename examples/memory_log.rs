@@ -5,7 +5,7 @@ use std::io;
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 
-use jangada::{Bytes, Config, Context, LogStore, LogWrite, Node, NodeId, StateMachine};
+use jangada::{Bytes, Config, Context, Node, NodeId, StateMachine, backend};
 use serde::{Deserialize, Serialize};
 
 /// Clones share their contents, so that a log outlives its member as one on a disk would.
@@ -20,7 +20,7 @@ struct Contents {
 
 const NO_PANIC: &str = "no thread panics under the lock";
 
-impl LogStore for MemoryStore {
+impl backend::LogStore for MemoryStore {
     fn record(&mut self) -> io::Result<Option<Bytes>> {
         Ok(self.0.lock().expect(NO_PANIC).record.clone())
     }
@@ -30,7 +30,7 @@ impl LogStore for MemoryStore {
     }
 
     /// In a database, this is one transaction that ends with a sync.
-    fn write(&mut self, write: &LogWrite<'_>) -> io::Result<()> {
+    fn write(&mut self, write: &backend::LogWrite<'_>) -> io::Result<()> {
         let mut contents = self.0.lock().expect(NO_PANIC);
         for index in write.remove() {
             contents.entries.remove(&index);

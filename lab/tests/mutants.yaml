@@ -128,8 +128,8 @@ mutants:
   prints: the mark is not durable yet
   edits:
   - file: crates/jangada/src/member/recovery.rs
-    before: self.rolled_back(witness);
-    after: self.rolled_back(witness); self.advertise_boot_count();
+    before: self.rolled_back(reporter);
+    after: self.rolled_back(reporter); self.advertise_boot_count();
 
 - name: refused_start_leaves_a_log
   bug: A refused start leaves a log, so that the server cannot be added again
@@ -140,10 +140,10 @@ mutants:
     before: is_another && applied_state.applied == LogId::default() && jangada_wal::is_unused(disk)?
     after: "false"
   - file: crates/server/src/member/start.rs
-    before: "!(config.names_cluster && jangada::wal::is_unused(&disk)?)"
+    before: "!(config.names_cluster && jangada_wal::is_unused(&disk)?)"
     after: "true"
   - file: crates/server/src/member/layout.rs
-    before: "!jangada::wal::is_unused(log)?"
+    before: "!jangada_wal::is_unused(log)?"
     after: "true"
 
 - name: removal_takes_the_quorum

@@ -60,13 +60,21 @@
 //! - Members compare the [`digest`] of every reply. One that differs from the majority stops
 //!   serving until a snapshot has replaced its state.
 //!
-//! # The layers below
+//! # Stability
 //!
-//! An application needs only the crate's root. [`raw`] has commands as bytes, applied in batches,
-//! and takes your own log or transport. [`driver`] has the member as a sans-I/O component, which
-//! joins the consensus module ([`raft`]), the log ([`wal`]) and the transport ([`net`]), for a
-//! runtime of your own. [`host`] steps many such members in one process. [`replica`] has the
-//! adapter that runs a typed state machine on these layers.
+//! The stable API is the crate's root, the module `tls` of the feature of that name, and
+//! [`backend`], which takes your own log or transport. It follows semantic versioning.
+//!
+//! The layers below are public for servers, simulators and runtimes of your own. They are
+//! **unstable**, as is every item whose documentation begins with that word. Any release may change
+//! them, so depend on an exact version if you use them.
+//!
+//! | unstable module | has |
+//! |---|---|
+//! | [`raw`] | commands as bytes, applied in batches, and every setting and error in detail |
+//! | [`replica`] | the adapter that runs a typed state machine on the other layers |
+//! | [`driver`] | one member as a sans-I/O component |
+//! | [`host`] | many such members in one process |
 
 #![warn(missing_debug_implementations)]
 
@@ -74,52 +82,57 @@
 #[doc = include_str!("../README.md")]
 struct Readme;
 
+pub mod backend;
+/// Mutual TLS between members, for [`ConfigBuilder::tls`]. Needs the feature `tls`.
+#[cfg(feature = "tls")]
+pub mod tls {
+    pub use crate::typed::tls::PeerTls;
+}
+
+// The unstable modules.
 pub mod driver;
-mod handle;
 pub mod host;
 #[doc(hidden)]
 pub mod identity;
+pub mod raw;
+pub mod replica;
+
+mod handle;
 mod log;
 mod machine;
 mod member;
-pub mod raw;
-pub mod replica;
 mod runtime;
 mod typed;
 
+#[doc(no_inline)]
 pub use bytes::Bytes;
 pub use handle::ReadError;
 pub use handle::admin::ResponseFuture;
 pub use handle::backup::{BackupError, BackupSummary};
 pub use handle::leadership::Leadership;
 pub use handle::members::{ClusterMember, MemberError, MemberRole};
-pub use handle::operation::{Changed, Operation};
+pub use handle::operation::{NodeFuture, WatchFuture};
 pub use handle::queries::{ReadContext, ReadLevel};
 pub use handle::readers::ReaderKind;
 pub use host::operations::{GroupError, GroupState, GroupStatus, GroupsWatch};
-pub use host::operations::{HostProblem, HostStatus};
-pub use jangada_net::custom::{DeliverError, Inbox, PeerTransport, QueueFull};
-pub use jangada_net::{ConnectionClass, Peer, PeerStats, Security, Trouble};
-pub use jangada_raft::RoleKind;
+pub use host::operations::{HostProblem, HostStatus, MemberProblem};
+#[doc(inline)]
 pub use jangada_raft::{Index, LogId, NodeId, Term};
-pub use log::store::{LogStore, LogWrite};
 pub use machine::Placement;
-pub use machine::snapshot::View;
-pub use member::{ChangeError, ProposeError, StartError, StopReason, TransferError};
-pub use member::{GroupId, ParseGroupIdError};
-pub use runtime::{LogWrites, NodeExit};
-pub use runtime::{Metrics, NodeError, RestoreError};
-pub use typed::config::ConfigError;
-pub use typed::config::{Config, ConfigBuilder};
+pub use machine::snapshot::SnapshotView;
+pub use member::{GroupId, ParseGroupIdError, ProposeError, TransferError};
+pub use runtime::stable_error::{NodeError, NodeErrorKind};
+pub use runtime::{LogWriteMetrics, Metrics, NodeExit, PeerMetrics, RaftRole};
+pub use typed::config::{Config, ConfigBuilder, ConfigError};
 pub use typed::digest::digest;
-pub use typed::durable::{
-    Batch, Durable, DurableStateMachine, DurableView, Record, Records, StorageError,
-};
+pub use typed::durable::{CommandBatch, MetadataRecord, MetadataRecords};
+pub use typed::durable::{Durable, DurableStateMachine, DurableView, StorageError};
 pub use typed::groups::Groups;
-pub use typed::handle::{Handle, LeadershipWatch, Proposed, Read, ReadBarrier, Readers};
-pub use typed::local::LocalCluster;
+pub use typed::handle::{Handle, LeadershipWatch, ProposeFuture};
+pub use typed::local::{LocalCluster, LocalConfig};
 pub use typed::machine::{CommandId, Context, FencingToken, Replicated, Snapshot, StateMachine};
 pub use typed::node::Node;
+pub use typed::reads::{ReadBarrier, ReadFuture, Readers};
 pub use typed::replica::IntoReplica;
 pub use typed::sessions::{Session, SessionError, SessionFuture, SessionId, SessionLimits};
 pub use typed::status::Status;
@@ -138,8 +151,12 @@ macro_rules! debug_by_name {
 debug_by_name! {
     crate::Groups<S: Replicated>,
     crate::Handle<S: Replicated>,
+    crate::LeadershipWatch<S: Replicated>,
     crate::LocalCluster<S: Replicated>,
-    crate::Proposed<S: Replicated>,
+    crate::ProposeFuture<S: Replicated>,
+    crate::ReadBarrier<S: Replicated>,
+    crate::ReadFuture<S: Replicated, T>,
+    crate::Readers<S: Replicated, R>,
     crate::ResponseFuture<T>,
     driver::MachineWork<M: raw::StateMachine>,
     driver::Member<M: raw::StateMachine>,
@@ -162,7 +179,7 @@ debug_by_name! {
 
 /// Implements `Serialize` for errors whose causes, such as an `io::Error`, cannot be rebuilt.
 macro_rules! serialize_as_text {
-    ($($name:ident),*) => { $(
+    ($($name:ty),*) => { $(
         /// Writes the error's text.
         impl serde::Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -172,11 +189,5 @@ macro_rules! serialize_as_text {
     )* };
 }
 
-serialize_as_text!(BackupError, ConfigError, NodeError, NodeExit, RestoreError, StartError);
-
-/// The crates that a member consists of.
-pub use {jangada_entry as entry, jangada_net as net, jangada_raft as raft, jangada_wal as wal};
-
-/// TLS between members: see [`tls::PeerSecurity::mutual`] and [`ConfigBuilder::tls`].
-#[cfg(feature = "tls")]
-pub use jangada_tls as tls;
+serialize_as_text!(BackupError, ConfigError, NodeError, NodeExit);
+serialize_as_text!(raw::NodeError, raw::RestoreError, raw::StartError);

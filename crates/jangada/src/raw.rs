@@ -1,10 +1,11 @@
-//! The lower layer: commands as bytes, applied in batches.
+//! **Unstable.** The lower layer: commands as bytes, applied in batches.
 //!
 //! The crate's root is built on this layer, and suits most applications. Use this one if you encode
-//! commands yourself, if your storage engine commits in the background, or to bring your own
-//! [log](LogStore), [transport](PeerTransport) or event loop ([`open`], [`LocalMembers`]). In
-//! return, your [`StateMachine`] computes its own digests and writes its own snapshots, and there
-//! are no sessions.
+//! commands yourself, if your storage engine commits in the background, or to bring your own event
+//! loop ([`open`], [`LocalMembers`]). In return, your [`StateMachine`] computes its own digests and
+//! writes its own snapshots, there are no sessions, and any release may change this module.
+//!
+//! A name that the root has too means the same thing here, on bytes or in more detail.
 //!
 //! ```
 //! use jangada::raw::{ApplyResult, Entry, LocalCluster, Options, StateMachine};
@@ -44,24 +45,23 @@ pub use crate::host::operations::Groups;
 pub use crate::identity::config::{Config, InitialClusterState, MemberAddress, SyncObserver};
 pub use crate::identity::forced::ForceError;
 pub use crate::identity::record::OwnStateError;
-pub use crate::log::store::{LogStore, LogWrite};
 pub use crate::machine::applied_state::Membership;
 pub use crate::machine::saved::SavedError;
 pub use crate::machine::snapshot::{
     CHUNK_BYTES_MAX, Chunk, RESUME_BYTES_MAX, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, StepResult, View,
+    SnapshotSupport, SnapshotView, StepResult,
 };
 pub use crate::machine::versions::{COMMAND_VERSION_MAX, FEATURE_LEVEL, Versions};
 pub use crate::machine::{ApplyResult, BatchEnd, Placement, StateMachine};
 pub use crate::member::metadata::Quarantine;
 pub use crate::member::{
-    LeaderCall, LeaderCallError, LeaderCaller, Options, SpaceReport, Stage, StageObserver,
-    StartError, StartupWarning, Status,
+    ChangeError, LeaderCall, LeaderCallError, LeaderCaller, Options, SpaceReport, Stage,
+    StageObserver, StartError, StartupWarning, Status, StopReason,
 };
 pub use crate::runtime::local::{LocalCluster, LocalMembers};
-pub use crate::runtime::{LogWrites, Node, NodeMetrics, Opened, open, restore};
+pub use crate::runtime::{
+    LogWriteMetrics, Node, NodeError, NodeMetrics, Opened, RestoreError, open, restore,
+};
 pub use bytes::Bytes;
 pub use jangada_entry::Entry;
-pub use jangada_net::custom::{DeliverError, Inbox, PeerTransport, QueueFull};
-pub use jangada_net::{ConnectionClass, Peer};
 pub use jangada_raft::{CatchUp, Configuration, MemberChange};

@@ -1,4 +1,4 @@
-//! A typed state machine as the lower layer sees it, for simulators and runtimes of your own.
+//! **Unstable.** A typed state machine as the lower layer sees it, for runtimes of your own.
 //!
 //! [`IntoReplica`](crate::IntoReplica) turns an application's state machine into a [`Replica`],
 //! which is a [`raw::StateMachine`](crate::raw::StateMachine). Each of its entries holds a

@@ -1,11 +1,11 @@
 //! Operators' requests to a single member.
 
 use crate::operators;
+use jangada::TransferError;
 use jangada::driver::{Event, MemoryLog, PeerRejection, RequestId};
-use jangada::net::{ConfigurationTag, PeerMessage};
-use jangada::raft::{Message, NodeId, Term, TimeoutNow, VoteResponse};
-use jangada::raw::Options;
-use jangada::{ChangeError, StopReason, TransferError};
+use jangada::raw::{ChangeError, Options, StopReason};
+use jangada_net::{ConfigurationTag, PeerMessage};
+use jangada_raft::{Message, NodeId, Term, TimeoutNow, VoteResponse};
 
 use crate::operators::{change, put_to, transfer, wanted};
 use crate::single_member::{self, Harness, Observed, SELF, THREE, TWO, heartbeat, matched};
@@ -172,12 +172,15 @@ fn a_rejected_member_stops_once_the_reason_is_certain() {
     harness.step([Event::Rejected { by: TWO, reason: PeerRejection::ClonedDirectory }]);
     assert_eq!(
         harness.observed,
-        [Observed::Stopped(StopReason::ClonedDirectory { id: SELF, witness: TWO })]
+        [Observed::Stopped(StopReason::ClonedDirectory { id: SELF, reporter: TWO })]
     );
 
     let mut harness = Harness::start(MemoryLog::default(), Default::default());
     harness.step([wiped(TWO)]);
-    assert_eq!(harness.observed, [Observed::Stopped(StopReason::Wiped { id: SELF, witness: TWO })]);
+    assert_eq!(
+        harness.observed,
+        [Observed::Stopped(StopReason::Wiped { id: SELF, reporter: TWO })]
+    );
 
     let mut harness = Harness::leader();
     harness.step([wiped(TWO), wiped(TWO)]);
@@ -185,14 +188,14 @@ fn a_rejected_member_stops_once_the_reason_is_certain() {
     harness.step([wiped(THREE)]);
     assert_eq!(
         harness.observed,
-        [Observed::Stopped(StopReason::Wiped { id: SELF, witness: THREE })]
+        [Observed::Stopped(StopReason::Wiped { id: SELF, reporter: THREE })]
     );
 }
 
 #[test]
 fn a_rejection_by_an_unknown_non_voter_does_not_stop_a_member_with_a_leader() {
-    let witness = NodeId(9);
-    let cloned = || Event::Rejected { by: witness, reason: PeerRejection::ClonedDirectory };
+    let reporter = NodeId(9);
+    let cloned = || Event::Rejected { by: reporter, reason: PeerRejection::ClonedDirectory };
     for mut harness in [Harness::leader(), Harness::follower()] {
         harness.step([cloned()]);
         assert_eq!(harness.observed, []);
@@ -200,6 +203,6 @@ fn a_rejection_by_an_unknown_non_voter_does_not_stop_a_member_with_a_leader() {
 
     let mut harness = Harness::start(MemoryLog::default(), Default::default());
     harness.step([cloned()]);
-    let stopped = Observed::Stopped(StopReason::ClonedDirectory { id: SELF, witness });
+    let stopped = Observed::Stopped(StopReason::ClonedDirectory { id: SELF, reporter });
     assert_eq!(harness.observed, [stopped]);
 }

@@ -5,9 +5,9 @@ use crate::single_member::{
     Harness, Observed, PEER_EPOCH_MS, THREE, TWO, builder, matched, propose,
 };
 use jangada::driver::{Event, LogRead, LogReader, ReadBatch};
-use jangada::net::PeerMessage;
-use jangada::raft::{HeartbeatResponse, Message, NodeId, ReadRound, RoleKind, Term};
 use jangada::raw::Options;
+use jangada_net::PeerMessage;
+use jangada_raft::{HeartbeatResponse, Message, NodeId, ReadRound, RoleKind, Term};
 
 const HOUR_MS: u64 = 3_600_000;
 

@@ -3,8 +3,8 @@
 use crate::single_member::{Harness, TWO, matched, propose};
 use bytes::Bytes;
 use jangada::driver::Event;
-use jangada::entry::{EntryType, ProposalId};
-use jangada::net::{PeerMessage, Proposal};
+use jangada_entry::{EntryType, ProposalId};
+use jangada_net::{PeerMessage, Proposal};
 
 /// The gap between a client's consecutive requests.
 const SOON_US: u64 = 500;

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use crate::journals::{Journal, config, journal, places, propose, start, start_all};
-use jangada::raw::Node;
-use jangada::{NodeExit, NodeId, StopReason};
+use jangada::raw::{Node, NodeError, StopReason};
+use jangada::{NodeErrorKind, NodeExit, NodeId};
 
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
@@ -69,6 +69,8 @@ fn a_cloned_member_stops_and_the_original_continues() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback has ports");
     clone.listeners = vec![listener.into()];
     let ended = Node::start(clone, Journal::default()).wait().unwrap().stopped().wait();
-    assert!(matches!(ended, NodeExit::Ended(StopReason::ClonedDirectory { .. })), "{ended:?}");
+    let NodeExit::Ended(error) = ended else { panic!("{ended:?}") };
+    assert!(matches!(error.raw(), NodeError::Ended(StopReason::ClonedDirectory { .. })), "{error}");
+    assert_eq!(error.kind(), NodeErrorKind::Data);
     propose(&nodes[2], b"still there");
 }

@@ -9,9 +9,9 @@ use crate::single_member::{
 };
 use jangada::ProposeError;
 use jangada::driver::Event;
-use jangada::net::{ForwardRefusal, PeerMessage, Proposal};
-use jangada::raft::{Message, RoleKind, Term, TimeoutNow};
 use jangada::raw::{Options, SpaceReport};
+use jangada_net::{ForwardRefusal, PeerMessage, Proposal};
+use jangada_raft::{Message, RoleKind, Term, TimeoutNow};
 
 fn options() -> Options {
     Options::default()
@@ -31,7 +31,7 @@ fn pass(harness: &mut Harness, us: u64) {
 }
 
 fn alive(peer: jangada::NodeId, term: u64) -> Event {
-    use jangada::raft::{HeartbeatResponse, ReadRound};
+    use jangada_raft::{HeartbeatResponse, ReadRound};
     let (term, round) = (Term(term), ReadRound(0));
     single_member::raft(
         peer,
@@ -211,9 +211,9 @@ fn a_leader_short_of_space_accepts_only_essential_commands() {
     assert_eq!(harness.member().status().last, last.next());
     // Rejections of other members' commands are sent in a message of the protocol.
     let foreign = |sequence, payload: &'static [u8]| Proposal {
-        kind: jangada::entry::EntryType::Command,
+        kind: jangada_entry::EntryType::Command,
         version: 1,
-        proposal_id: jangada::entry::ProposalId { boot_id: 5, sequence },
+        proposal_id: jangada_entry::ProposalId { boot_id: 5, sequence },
         payload: payload.into(),
     };
     let forward = PeerMessage::Forward(vec![foreign(7, b"put"), foreign(8, b"!compact")]);
@@ -289,9 +289,9 @@ fn commands_wait_in_order_during_a_write_stall() {
     let (mut harness, is_write_stalled) = leader_behind();
     let last = harness.member().status().last;
     let forwarded = Proposal {
-        kind: jangada::entry::EntryType::Command,
+        kind: jangada_entry::EntryType::Command,
         version: 1,
-        proposal_id: jangada::entry::ProposalId { boot_id: 5, sequence: 1 },
+        proposal_id: jangada_entry::ProposalId { boot_id: 5, sequence: 1 },
         payload: b"forwarded".as_slice().into(),
     };
     harness.step([propose(1)]);

@@ -3,8 +3,8 @@
 use crate::single_member;
 use crate::single_member::{Harness, Observed, THREE, TWO, heartbeat, propose};
 use jangada::driver::Event;
-use jangada::net::{ForwardRefusal, PeerMessage};
 use jangada::{NodeId, ProposeError};
+use jangada_net::{ForwardRefusal, PeerMessage};
 
 fn forwarded(harness: &Harness, to: NodeId, sequence: u64) -> usize {
     let holds = |message: &&PeerMessage| match message {
@@ -65,7 +65,7 @@ fn an_unsent_proposal_waits_for_the_connection_to_the_leader() {
 fn a_proposal_that_a_leader_has_refused_is_forwarded_no_second_time() {
     let mut harness = Harness::follower();
     harness.step([propose(1)]);
-    let reason = jangada::net::ForwardRefusal::NotLeader;
+    let reason = jangada_net::ForwardRefusal::NotLeader;
     let message =
         PeerMessage::ForwardRefused { boot_id: single_member::PROCESS, sequences: vec![1], reason };
     harness.step([Event::Received { from: TWO, message }]);

@@ -5,12 +5,13 @@ use std::io::Read;
 use crate::single_member;
 use crate::single_member::{Harness, Observed, SELF, THREE, TWO, append, at, matched, propose};
 use jangada::driver::{Event, ReadBatch};
-use jangada::net::PeerMessage;
-use jangada::raft::{Message, PreVoteRequest, RoleKind, Term, TimeoutNow, VoteRequest};
 use jangada::raw::{
-    ApplyResult, Entry, LocalCluster, Options, SnapshotError, SnapshotSupport, StateMachine, View,
+    ApplyResult, Entry, LocalCluster, Options, SnapshotError, SnapshotSupport, SnapshotView,
+    StateMachine,
 };
 use jangada::{Index, NodeId, ProposeError, ReadError};
+use jangada_net::PeerMessage;
+use jangada_raft::{Message, PreVoteRequest, RoleKind, Term, TimeoutNow, VoteRequest};
 
 /// The indexes whose hashes the leader has requested from a peer, the oldest first.
 fn questions(harness: &Harness, peer: NodeId) -> Vec<Index> {
@@ -26,7 +27,7 @@ fn answer(from: NodeId, index: Index, hash: u64) -> Event {
 }
 
 fn alive(peer: NodeId, term: u64) -> Event {
-    use jangada::raft::{HeartbeatResponse, ReadRound};
+    use jangada_raft::{HeartbeatResponse, ReadRound};
     let (term, round) = (Term(term), ReadRound(0));
     single_member::raft(
         peer,
@@ -279,9 +280,9 @@ impl StateMachine for SavedSum {
         SnapshotSupport::Whole
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let sum = self.0.sum;
-        View::new(move |out| out.write_all(&sum.to_le_bytes()))
+        SnapshotView::new(move |out| out.write_all(&sum.to_le_bytes()))
     }
 
     fn load(&mut self, input: &mut dyn Read) -> Result<(), SnapshotError> {

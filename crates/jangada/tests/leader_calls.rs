@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use jangada::ProposeError;
 use jangada::driver::{Event, RequestId};
-use jangada::net::wire::LEADER_CALL_BYTES_MAX;
-use jangada::net::{LeaderCallRejection, PeerMessage};
-use jangada::raft::Term;
 use jangada::raw::{LeaderCallError, LeaderCaller, LocalCluster, Options};
+use jangada_net::wire::LEADER_CALL_BYTES_MAX;
+use jangada_net::{LeaderCallRejection, PeerMessage};
+use jangada_raft::Term;
 
 use crate::single_member::{Harness, Journal, Observed, PROCESS, THREE, TWO, builder, heartbeat};
 

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use jangada::raw::{
     ApplyResult, Chunk, Entry, LocalCluster, LocalMembers, MemberChange, Options, Placement,
     SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, StartError, StateMachine,
-    StepResult,
+    StepResult, StopReason,
 };
-use jangada::{Index, NodeId, ProposeError, ReadError, StopReason};
+use jangada::{Index, NodeId, ProposeError, ReadError};
 
 #[derive(Default)]
 struct Sum(u64);

@@ -4,10 +4,10 @@ use crate::cluster::machines::Whole;
 use crate::cluster::{Cluster, options};
 use crate::single_member::{Harness, Journal, SELF, THREE, TWO, at, builder};
 use jangada::driver::{Event, Log, LogBatch, MemoryLog};
-use jangada::net::{PeerMessage, SnapshotMessage, SnapshotRefusal};
-use jangada::raft::{Configuration, HardState, Index, LogIdRange, NodeId, Term, WriteNumber};
 use jangada::raw::Options;
-use jangada::wal::{Disk, File, MemoryDisk};
+use jangada_net::{PeerMessage, SnapshotMessage, SnapshotRefusal};
+use jangada_raft::{Configuration, HardState, Index, LogIdRange, NodeId, Term, WriteNumber};
+use jangada_wal::{Disk, File, MemoryDisk};
 
 /// Three members whose state machines persist nothing, so that all is in their logs.
 fn cluster() -> Cluster<Whole> {

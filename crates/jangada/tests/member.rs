@@ -3,18 +3,18 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use jangada::ProposeError;
 use jangada::driver::{
     AppliedState, Event, Log, LogBatch, Member, MemberMetadata, MemberStart, MemoryLog, Now,
     PeerRejection, ReadBatch, RecoveryReport,
 };
-use jangada::entry::{Entry, EntryBuilder, EntryType, encode_configuration};
-use jangada::net::{ForwardRefusal, PeerMessage, Pong};
-use jangada::raft::{
+use jangada::raw::{Configuration, FEATURE_LEVEL, Options, StartError, StartupWarning, StopReason};
+use jangada_entry::{Entry, EntryBuilder, EntryType, encode_configuration};
+use jangada_net::{ForwardRefusal, PeerMessage, Pong};
+use jangada_raft::{
     AppendOutcome, AppendResponse, Confirmation, HardState, HeartbeatResponse, Index, LogId,
     LogIdRange, Message, NodeId, PreVoteResponse, ReadRound, RoleKind, Term, VoteResponse,
 };
-use jangada::raw::{Configuration, FEATURE_LEVEL, Options, StartError, StartupWarning};
-use jangada::{ProposeError, StopReason};
 
 use crate::single_member::{
     Disk, Harness, Journal, Observed, PROCESS, SELF, THREE, TWO, append, at, builder, heartbeat,
@@ -98,7 +98,7 @@ fn many_forwarded_commands_are_split_into_several_messages() {
         })
         .collect();
     assert_eq!(counts.iter().sum::<usize>(), 10_000);
-    assert!(counts.iter().all(|count| *count <= jangada::net::wire::PROPOSALS_MAX));
+    assert!(counts.iter().all(|count| *count <= jangada_net::wire::PROPOSALS_MAX));
     harness.sent.clear();
     let large = |sequence| Event::Propose(builder(sequence, &[0; 600_000]));
     harness.step([large(10_001), large(10_002)]);
@@ -333,7 +333,7 @@ fn a_peer_counts_once_its_incarnation_is_durable_and_an_unknown_one_never() {
     assert_eq!(harness.member().status().soft_state.term, Term(1), "nothing of it counts");
 }
 
-const ROLLED_BACK: Observed = Observed::Recovery(RecoveryReport::RolledBack { witness: TWO });
+const ROLLED_BACK: Observed = Observed::Recovery(RecoveryReport::RolledBack { reporter: TWO });
 
 #[test]
 fn a_member_that_has_forgotten_what_it_acknowledged_begins_to_recover() {
@@ -538,7 +538,7 @@ fn log_of_term_1(entries: Vec<Entry>) -> (MemoryLog, LogIdRange) {
     let (mut log, last) = (MemoryLog::default(), at(entries.len() as u64, 1));
     let batch = LogBatch {
         reset: None,
-        number: jangada::raft::WriteNumber(1),
+        number: jangada_raft::WriteNumber(1),
         last,
         hard_state: HardState { term: Term(1), vote: None },
         metadata: None,

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::journals::{Journal, config, journal, places, propose, start, start_all};
-use jangada::net::{MemberList, fetch_member_list};
-use jangada::raw::{Config, FEATURE_LEVEL, MemberChange, Node};
-use jangada::{ChangeError, NodeExit, NodeId, ProposeError, StopReason, TransferError};
+use jangada::raw::{ChangeError, Config, FEATURE_LEVEL, MemberChange, Node, StopReason};
+use jangada::{NodeExit, NodeId, ProposeError, TransferError};
+use jangada_net::{MemberList, fetch_member_list};
 
 /// Only ends a step that hangs.
 const HANG: Duration = Duration::from_secs(60);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::journals::{Journal, journal, places, propose, start, start_all};
 use jangada::NodeId;
-use jangada::net::ConfigurationTag;
 use jangada::raw::{CatchUp, Configuration, MemberChange, Node};
+use jangada_net::ConfigurationTag;
 
 type Places = Vec<(NodeId, String)>;
 

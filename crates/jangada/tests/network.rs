@@ -6,8 +6,8 @@ mod parts;
 use std::error::Error;
 use std::net::TcpListener;
 
-use jangada::raw::{Config, MemberAddress, Node};
-use jangada::{Index, NodeError, NodeId};
+use jangada::raw::{Config, MemberAddress, Node, NodeError};
+use jangada::{Index, NodeId};
 use journals::{Journal, journal, places, propose, start, start_all};
 
 #[test]

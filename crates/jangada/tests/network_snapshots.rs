@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use jangada::NodeId;
 use jangada::raw::{
-    ApplyResult, Entry, Node, Options, SnapshotError, SnapshotSupport, StateMachine, View,
+    ApplyResult, Entry, Node, Options, SnapshotError, SnapshotSupport, SnapshotView, StateMachine,
 };
 
 use crate::journals::{config, places, propose};
@@ -34,9 +34,9 @@ impl StateMachine for Sum {
         SnapshotSupport::Whole
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let (sum, ballast) = (self.sum, self.ballast.clone());
-        View::new(move |out| {
+        SnapshotView::new(move |out| {
             let thread = std::thread::current();
             assert_eq!(thread.name(), Some("jangada-save"), "the member does not wait for it");
             out.write_all(&sum.to_le_bytes())?;

@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::journals::{Journal, config, journal, places, propose, start_all};
+use jangada::NodeId;
 use jangada::identity::{LogStatus, OWN_STATE_FILES, OwnState, StateRecord};
-use jangada::net::handshake::{Advertised, PeerKey};
-use jangada::net::transport::Proof;
-use jangada::net::{
+use jangada::raw::{Config, FEATURE_LEVEL, Node, NodeError, OwnStateError};
+use jangada_net::handshake::{Advertised, PeerKey};
+use jangada_net::transport::Proof;
+use jangada_net::{
     Peer, PeerMessage, Transport, TransportConfig, TransportEvent, TransportLimits,
     fetch_member_list,
 };
-use jangada::raft::{Message, Term, VoteResponse};
-use jangada::raw::{Config, FEATURE_LEVEL, Node, OwnStateError};
-use jangada::wal::FileDisk;
-use jangada::{NodeError, NodeId};
+use jangada_raft::{Message, Term, VoteResponse};
+use jangada_wal::FileDisk;
 use tokio::sync::Notify;
 
 /// Only ends a step that hangs.
@@ -158,7 +158,7 @@ fn attack(config: TransportConfig, refusal: &str) {
         let vote = VoteResponse {
             term: Term(1 << 40),
             granted: false,
-            last: jangada::raft::LogId::default(),
+            last: jangada_raft::LogId::default(),
         };
         let message = PeerMessage::Raft(Message::VoteResponse(vote));
         while !observed.borrow().contains(refusal) {

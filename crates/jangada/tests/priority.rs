@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use jangada::driver::{Event, RequestId};
-use jangada::net::PeerMessage;
-use jangada::raft::{Message, NodeId};
 use jangada::raw::{Options, SpaceReport};
+use jangada_net::PeerMessage;
+use jangada_raft::{Message, NodeId};
 
 use crate::cluster::machines::Whole;
 use crate::cluster::{Cluster, options};

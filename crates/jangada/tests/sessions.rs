@@ -1,13 +1,13 @@
 //! Sessions in a replica and in a cluster. The table and the retries also have unit tests.
 
-use jangada::entry::{ENTRY_BYTES_MAX, EntryBuilder, EntryType, ProposalId};
-use jangada::raft::LogId;
 use jangada::raw::{self, LocalMembers, Options};
 use jangada::replica::{Replica, SessionCommand, SessionReply};
 use jangada::{
-    Context, Handle, Index, IntoReplica, LocalCluster, NodeId, Placement, ProposeError, Session,
-    SessionError, SessionId, SessionLimits, StateMachine, Term,
+    Context, Handle, Index, IntoReplica, LocalCluster, LocalConfig, NodeId, Placement,
+    ProposeError, Session, SessionError, SessionId, SessionLimits, StateMachine, Term,
 };
+use jangada_entry::{ENTRY_BYTES_MAX, EntryBuilder, EntryType, ProposalId};
+use jangada_raft::LogId;
 use serde::{Deserialize, Serialize};
 
 /// Lists numbers, and replies with the new length.
@@ -29,8 +29,7 @@ impl<const IS_INLINE: bool> StateMachine for List<IS_INLINE> {
     type Command = Command;
     type Reply = u64;
 
-    const SESSION_LIMITS: SessionLimits =
-        SessionLimits { in_flight_max: 64, ..SessionLimits::DEFAULT };
+    const SESSION_LIMITS: SessionLimits = SessionLimits::DEFAULT.with_in_flight_max(64);
     const PLACEMENT: Placement = if IS_INLINE { Placement::Inline } else { Placement::Worker };
 
     fn apply(&mut self, command: Command, _: &Context) -> u64 {
@@ -125,8 +124,8 @@ fn a_remote_client_learns_that_its_serial_number_is_wrong() {
 #[test]
 fn a_session_retries_until_there_is_a_leader() {
     // Without a leader, commands are rejected at once, as they are until the first election.
-    let options = Options { leader_wait_us: 1, ..Options::default() };
-    let cluster = LocalCluster::start_with(3, options, |_| <List>::default()).unwrap();
+    let config = LocalConfig::default().advanced(|options| options.leader_wait_us = 1);
+    let cluster = LocalCluster::start_with(3, config, |_| <List>::default()).unwrap();
     let threads: Vec<_> = (0..3)
         .map(|first| {
             let mut handles = cluster.handles().to_vec();

@@ -4,9 +4,9 @@ use crate::cluster::machines::{Remembers, Streamed, Whole};
 use crate::cluster::{Cluster, options};
 use crate::transfers::{catches_up, crash_points, without_purged_entries};
 use jangada::driver::SavedState;
-use jangada::raft::Index;
 use jangada::raw::Options;
-use jangada::wal::{Disk, File};
+use jangada_raft::Index;
+use jangada_wal::{Disk, File};
 
 #[test]
 fn a_follower_that_needs_purged_entries_catches_up_by_snapshot() {

@@ -24,7 +24,7 @@ pub trait Application: Send + Sync + 'static {
     }
 
     /// The command that deletes what a removed member has published, and the command's version. It
-    /// is encoded into an [`EntryBuilder::buffer`](jangada::entry::EntryBuilder::buffer).
+    /// is encoded into an [`EntryBuilder::buffer`](jangada_entry::EntryBuilder::buffer).
     fn unpublish_command(&self, member: u64) -> (BytesMut, u16);
 
     /// Whether the disk that holds the state is full.

@@ -44,18 +44,21 @@ pub struct Index(pub u64);
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeId(pub u64);
 
+// These methods are hidden because `jangada` re-exports `Term`, and they are no part of its API.
 impl Term {
     /// The number of the *history* to which this term belongs. A cluster begins in history 0.
     ///
     /// A forced recovery gives up committed entries, so what held before it may no longer hold. It
     /// therefore continues in the [next history](Term::next_history). Every entry and message has a
     /// term, and so shows on which side of the recovery it was made.
+    #[doc(hidden)]
     #[must_use]
     pub fn history(self) -> u64 {
         self.0 / HISTORY_TERMS
     }
 
     /// The first term of the following history.
+    #[doc(hidden)]
     #[must_use]
     pub fn next_history(self) -> Term {
         Term((self.history() + 1).saturating_mul(HISTORY_TERMS))
@@ -63,6 +66,7 @@ impl Term {
 
     /// The first term of a new cluster that begins with a backup from this term. `restores` counts
     /// the restores since the backup, with this one.
+    #[doc(hidden)]
     #[must_use]
     pub fn after_restores(self, restores: u64) -> Term {
         let history = self.history() + restores * HISTORIES_PER_RESTORE;
@@ -70,6 +74,7 @@ impl Term {
     }
 
     /// The forced recoveries that lie before this term, modulo 1,000. A restore keeps that number.
+    #[doc(hidden)]
     #[must_use]
     pub fn forced_recoveries(self) -> u64 {
         self.history() % HISTORIES_PER_RESTORE

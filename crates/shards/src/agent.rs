@@ -16,9 +16,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use jangada::net::ConfigurationTag;
 use jangada::raw::{CatchUp, Configuration, MemberChange};
 use jangada::{GroupId, GroupState, GroupStatus, Index, NodeId};
+use jangada_net::ConfigurationTag;
 
 use crate::balancer;
 use crate::directory::{Action, Change, Descriptor, Directory, HostReport, Load};

@@ -149,7 +149,7 @@ impl HostBuilder {
         if is_forced {
             let reason = "with `force_new_cluster`, the directory could forget shards and remove \
                           them; start all remaining hosts without it, and call `force_ranges`";
-            return Err(ConfigError::Invalid(reason.to_owned()).into());
+            return Err(ConfigError::invalid(reason).into());
         }
         // The balancer places leaders by their load, and the library would even out their number.
         let config = peers.balance_leaders(false).build()?;
@@ -199,17 +199,17 @@ impl HostBuilder {
     }
 
     fn check(&self) -> Result<(), ConfigError> {
-        self.settings.check().map_err(|rule| ConfigError::Invalid(rule.to_owned()))?;
+        self.settings.check().map_err(ConfigError::invalid)?;
         if !self.zone.is_empty() {
             check_name(&self.zone)
-                .map_err(|error| ConfigError::Invalid(format!("`zone`: {error}")))?;
+                .map_err(|error| ConfigError::invalid(format!("`zone`: {error}")))?;
         }
         let address = self.address.clone();
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         let is_wildcard = address.parse().is_ok_and(|own: SocketAddr| own.ip().is_unspecified());
         if port.unwrap_or(0) == 0 || address.contains('/') || is_wildcard {
             let reason = "write it as the host:port that others dial; `listener` can bind another";
-            return Err(ConfigError::Address { address, reason });
+            return Err(ConfigError::address(&address, reason));
         }
         Ok(())
     }
@@ -304,7 +304,7 @@ fn security((server, client): &(KeyPair, Tls)) -> Result<Security, StartError> {
     // The other hosts would refuse this host's surveys and whatever it forwards.
     let name = client.own.common_name()?;
     if Role::of(Some(&name)) != Role::Host {
-        return Err(StartError::Config(ConfigError::Invalid(format!(
+        return Err(StartError::Config(ConfigError::invalid(format!(
             "the host's client certificate {} has the common name {name:?}; use one whose name \
              begins with {:?}",
             client.own.certificate.display(),

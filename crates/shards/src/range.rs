@@ -18,8 +18,9 @@ use std::path::Path;
 
 use jangada::replica::{WRAPPER_KEY, decode_value, encode_value};
 use jangada::{
-    Batch, Context, DurableStateMachine, DurableView, GroupId, IntoReplica, Placement, Replicated,
-    SessionLimits, Snapshot, StateMachine, StorageError, View, replica::Replica,
+    CommandBatch, Context, DurableStateMachine, DurableView, GroupId, IntoReplica, Placement,
+    Replicated, SessionLimits, Snapshot, SnapshotView, StateMachine, StorageError,
+    replica::Replica,
 };
 use serde::{Deserialize, Serialize};
 
@@ -114,7 +115,7 @@ pub struct Range<S: Shard> {
 /// kinds of state machine, and so do the host and the client.
 struct InMemory<S: Replicated> {
     apply: fn(&mut S, S::Command, &Context) -> S::Reply,
-    view: fn(&S) -> View,
+    view: fn(&S) -> SnapshotView,
     load: fn(&mut S, &mut dyn Read) -> io::Result<()>,
     checksum: fn(&S, u16) -> Option<u64>,
 }
@@ -279,10 +280,10 @@ impl<S: Shard> StateMachine for Range<S> {
 
 /// The header's length in two little-endian bytes, the header, and the application's view.
 impl<S: Shard> Snapshot for Range<S> {
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let header = self.header.clone();
         let state = (self.methods().view)(&self.machine);
-        View::new(move |output| {
+        SnapshotView::new(move |output| {
             write_prefixed(&header, output)?;
             state.write_to(output)
         })
@@ -313,7 +314,7 @@ pub(crate) fn read_prefixed<T: serde::de::DeserializeOwned>(input: &mut dyn Read
 
 /// The header is one more of the records that the application stores in its transactions.
 impl<S: Shard + DurableStateMachine> DurableStateMachine for Range<S> {
-    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError> {
+    fn apply(&mut self, batch: CommandBatch<'_, Self>) -> Result<(), StorageError> {
         let header = &mut self.header;
         self.machine.apply(batch.delegate(|command, context, inner, record| {
             let reply = apply::<S>(header, command, context, inner)?;

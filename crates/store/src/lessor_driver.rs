@@ -9,10 +9,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jangada::entry::EntryBuilder;
-use jangada::raft::Term;
+use jangada_entry::EntryBuilder;
 use jangada_kv::{COMMAND_VERSION, Command};
 use jangada_ops::{BackgroundTask, LeaderCallRouter, Runtime, Spawn};
+use jangada_raft::Term;
 use tokio::sync::Notify;
 
 use crate::lease::{

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use jangada::entry::EntryBuilder;
 use jangada::raw::LeaderCallError;
+use jangada_entry::EntryBuilder;
 use jangada_kv::{
     AlarmKind, COMMAND_VERSION, Command, KvError, MemberAttributes, ReadHandle, Reply,
 };
@@ -191,7 +191,7 @@ impl Application for LocalStore {
 
 fn expose_written_bytes(exposition: &mut Exposition) {
     use jangada_kv::FileKind;
-    let log = jangada::wal::written_bytes();
+    let log = jangada_wal::written_bytes();
     let mut family = exposition.family(
         "jangada_disk_written_bytes_total",
         Kind::Counter,

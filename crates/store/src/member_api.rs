@@ -6,7 +6,7 @@
 //! 3. A command may still take effect after its future is dropped.
 
 use bytes::BytesMut;
-use jangada::entry::EntryBuilder;
+use jangada_entry::EntryBuilder;
 use jangada_kv::{Command, Export, KvError, ReadHandle, Reply};
 use jangada_ops::membership::Member;
 use jangada_ops::{Cluster, RequestError, Runtime};

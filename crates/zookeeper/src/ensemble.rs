@@ -13,7 +13,7 @@ use std::str::FromStr;
 use crate::wire::Reconfig;
 
 /// The most servers in an ensemble: half of the members that the library's configuration can list.
-const SERVERS_MAX: usize = jangada::entry::CONFIGURATION_MEMBERS_MAX / 2;
+const SERVERS_MAX: usize = jangada_entry::CONFIGURATION_MEMBERS_MAX / 2;
 
 /// Limits a server's host to the length of the longest name in DNS.
 const HOST_BYTES_MAX: usize = 253;

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::time::Instant;
 
 use jangada::raw::{
-    ApplyResult, Entry, Placement, SnapshotError, SnapshotSupport, StateMachine, View,
+    ApplyResult, Entry, Placement, SnapshotError, SnapshotSupport, SnapshotView, StateMachine,
 };
 
 use crate::service::Shared;
@@ -62,10 +62,10 @@ impl StateMachine for Machine {
         SnapshotSupport::Whole
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let view = self.service.with(|service| service.state().view());
         let snapshots = self.service.with(|service| service.measurements.snapshots.clone());
-        View::new(move |out| {
+        SnapshotView::new(move |out| {
             let began = Instant::now();
             view.write_to(out).inspect(|()| snapshots.observe_ms(began.elapsed()))
         })

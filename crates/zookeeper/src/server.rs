@@ -17,9 +17,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jangada::NodeId;
-use jangada::net::{ConnectionClass, Peer, PeerListener};
-use jangada::raw::{self, Inbox, Opened, PeerTransport, QueueFull};
+use jangada::backend::{Inbox, PeerTransport, QueueFull};
+use jangada::raw::{self, Opened};
 use jangada_listen::{ConnectionSlot, Limiter, Limits, Security, Server, ShutdownSignal};
+use jangada_net::{ConnectionClass, Peer, PeerListener};
 use jangada_ops::audit::AuditLog;
 use jangada_ops::joining::{ExitCause, Holdings, IfRemoved, NextStep, Rival, Source};
 use jangada_ops::{

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use jangada::{Batch, DurableStateMachine, DurableView, Replicated, StorageError};
+use jangada::{CommandBatch, DurableStateMachine, DurableView, Replicated, StorageError};
 use jangada_shards::{Client, Error, Key, QueryContext, Ranges, Shard, Span, Splittable};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition};
 use serde::{Deserialize, Serialize};
@@ -178,7 +178,7 @@ impl Replicated for Store {
 }
 
 impl DurableStateMachine for Store {
-    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError> {
+    fn apply(&mut self, batch: CommandBatch<'_, Self>) -> Result<(), StorageError> {
         let mut transaction = self.database.begin_write()?;
         // The Raft log has synced the commands already.
         transaction.set_durability(Durability::None)?;

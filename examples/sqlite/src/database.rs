@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use jangada::{Batch, DurableStateMachine, DurableView, Replicated, StorageError};
+use jangada::{CommandBatch, DurableStateMachine, DurableView, Replicated, StorageError};
 use rusqlite::{Connection, MAIN_DB, backup::Progress};
 
 use crate::sql::{self, Command};
@@ -48,7 +48,7 @@ impl<const RELEASE: u16> Replicated for Database<RELEASE> {
 }
 
 impl<const RELEASE: u16> DurableStateMachine for Database<RELEASE> {
-    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError> {
+    fn apply(&mut self, batch: CommandBatch<'_, Self>) -> Result<(), StorageError> {
         let connection = &mut self.connection;
         connection.execute_batch("BEGIN")?;
         let records =

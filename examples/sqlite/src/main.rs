@@ -12,7 +12,7 @@ use jangada_sqlite::http;
 const USAGE: &str = "\
 usage: jangada-sqlite --id N --dir DIR --http ADDRESS
   --members N=ADDRESS,...
-                    the founders of the cluster, or else:
+                    the initial members of the cluster, or else:
   --peer ADDRESS    this later member's address, as given to POST /members
   --join ADDRESS    the address of any other member
   --cluster N       the cluster's ID, the same on all members (default 1)

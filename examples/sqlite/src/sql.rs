@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use jangada::{Context, Records, StorageError};
+use jangada::{Context, MetadataRecords, StorageError};
 use rusqlite::functions::FunctionFlags;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ValueRef;
@@ -80,7 +80,7 @@ fn audit(connection: &Connection, row: (i64, &str, &str)) -> Result<(), Error> {
 }
 
 /// Stores the library's records, within the transaction of their batch.
-pub fn store_records(connection: &Connection, records: Records<'_>) -> Result<(), Error> {
+pub fn store_records(connection: &Connection, records: MetadataRecords<'_>) -> Result<(), Error> {
     let mut replace = connection.prepare("REPLACE INTO jangada_records VALUES (?, ?)")?;
     for record in records {
         let key = record.key().cast_signed();

@@ -19,13 +19,13 @@ use bytes::{Bytes, BytesMut};
 use clap::Parser;
 use comfy_table::{CellAlignment, Table, presets};
 use jangada::NodeId;
-use jangada::entry::{EntryBuilder, EntryType, ProposalId};
 use jangada::raw::{Configuration, Entry};
-use jangada::wal::{self, Batch, Identity, MemoryDisk, Wal};
+use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_kv::{
     COMMAND_VERSION, CommittedCommand, PutFlags, RangeRequest, WriteHandle, encode_put,
 };
 use jangada_raft::{HardState, Index, LogId, Term};
+use jangada_wal::{self, Batch, Identity, MemoryDisk, Wal};
 use parts::leader::Leader;
 use serde::{Deserialize, Serialize};
 

@@ -16,10 +16,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use jangada::entry::EntryBuilder;
 use jangada::raw::{self, ApplyResult, Entry};
 use jangada::{Context, Handle, IntoReplica, NodeId, ProposeError, StateMachine};
 use jangada_bench::measure::{Arguments, Metric, Subject, Suite, cpu};
+use jangada_entry::EntryBuilder;
 use serde::{Deserialize, Serialize};
 
 const MEMBERS: u64 = 3;

@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use jangada::NodeId;
 use jangada::driver::{Log, LogBatch, LogPurge};
-use jangada::entry::{EntryBuilder, EntryType, ProposalId};
 use jangada::raw::{Configuration, Entry};
-use jangada::wal::{self, FileDisk, Identity, Preallocation, Prepared, Wal};
 use jangada_bench::measure::{Arguments, Metric, Subject, Suite};
+use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_raft::{HardState, Index, LogId, Term, WriteNumber};
+use jangada_wal::{self, FileDisk, Identity, Preallocation, Prepared, Wal};
 
 const PAYLOAD_BYTES: usize = 256;
 const SECTOR: usize = 512;
@@ -131,7 +131,7 @@ impl Driven {
     }
 
     fn batch_bytes(&self) -> usize {
-        let frame = jangada::entry::HEADER_BYTES + PAYLOAD_BYTES;
+        let frame = jangada_entry::HEADER_BYTES + PAYLOAD_BYTES;
         (frame * self.frames).next_multiple_of(SECTOR)
     }
 

@@ -7,8 +7,8 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use jangada::entry::HEADER_BYTES;
 use jangada::raw::StateMachine;
+use jangada_entry::HEADER_BYTES;
 use jangada_listen::{Limiter, Limits};
 use jangada_zookeeper::service::{Client, Mode, Settings, Shared, empty_tree};
 use jangada_zookeeper::wire::{Put, Reader, op, put_create, put_frame};

@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 
-use jangada::{Context, Snapshot, StateMachine, View};
+use jangada::{Context, Snapshot, SnapshotView, StateMachine};
 use jangada_raft::{Input, LogId, Message, Output, Term, Timer};
 use jangada_sim::run::scenario::SCENARIOS;
 use jangada_sim::sandbox::Sandbox;
@@ -390,8 +390,8 @@ fn the_recording_of_a_failed_seed_ends_with_its_violation() {
     }
 
     impl Snapshot for Nothing {
-        fn view(&self) -> View {
-            View::new(|_| Ok(()))
+        fn view(&self) -> SnapshotView {
+            SnapshotView::new(|_| Ok(()))
         }
 
         fn load(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {

@@ -6,7 +6,8 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
-use jangada::{Index, NodeError, NodeId, StartError, StopReason};
+use jangada::raw::{NodeError, StartError, StopReason};
+use jangada::{Index, NodeId};
 use jangada_ops::Cluster;
 use jangada_ops::joining::{Census, Declaration, ExitCause, Verdict};
 use jangada_sim::run::tasks::Judge;
@@ -244,12 +245,12 @@ impl Checks {
     }
 
     /// A peer has made the member on `machine` recover.
-    pub(crate) fn rolled_back(&self, world: &World, machine: Machine, witness: NodeId) {
+    pub(crate) fn rolled_back(&self, world: &World, machine: Machine, reporter: NodeId) {
         self.count("rollbacks noticed");
         let is_image =
             world.at(machine, |it| it.volume.data.as_ref().is_some_and(|it| it.is_image));
         self.require(is_image, "only an image is taken for one", || {
-            format!("member {witness} makes m{machine} recover")
+            format!("member {reporter} makes m{machine} recover")
         });
     }
 

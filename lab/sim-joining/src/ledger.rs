@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use jangada::NodeId;
-use jangada::entry::{Entry, EntryBuilder};
 use jangada::raw::{
-    ApplyResult, Handle, Placement, SnapshotError, SnapshotSupport, StateMachine, View,
+    ApplyResult, Handle, Placement, SnapshotError, SnapshotSupport, SnapshotView, StateMachine,
 };
+use jangada_entry::{Entry, EntryBuilder};
 use jangada_ops::prometheus::Exposition;
 use jangada_ops::{Application, Published, Usage};
 use jangada_zookeeper::joining::{Ensemble, HasEnsemble, server_of};
@@ -105,9 +105,9 @@ impl StateMachine for Ledger {
         SnapshotSupport::Whole
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let state = self.state().clone();
-        View::new(move |out| Ok(serde_json::to_writer(out, &state)?))
+        SnapshotView::new(move |out| Ok(serde_json::to_writer(out, &state)?))
     }
 
     fn load(&mut self, input: &mut dyn Read) -> Result<(), SnapshotError> {

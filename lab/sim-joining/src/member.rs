@@ -7,13 +7,16 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
+use jangada::NodeId;
 use jangada::driver::{
     Event, Job, KnownKeys, LogRequest, Now, Peers, RecoveryReport, SnapshotWork, StateJob,
 };
 use jangada::host::{Host, HostEvent, HostIo, Mailbox, Readiness, StartedHost};
 use jangada::identity::{Boots, Moves, StateRecord};
-use jangada::raw::{Handle, InitialClusterState, Options, StateMachine, StepResult, Versions};
-use jangada::{NodeError, NodeId, StartError, StopReason};
+use jangada::raw::{
+    Handle, InitialClusterState, NodeError, Options, StartError, StateMachine, StepResult,
+    StopReason, Versions,
+};
 use jangada_net::visit::Visits;
 use jangada_net::{PeerMessage, Route, SendError};
 use jangada_raft::{Configuration, SoftState};
@@ -111,7 +114,9 @@ pub(crate) fn open<M: StateMachine>(
 ) -> Result<(Running, Handle<M>), NodeError> {
     let (id, disk) = (settings.id, disk.handle());
     let ended = |reason| match reason {
-        ExitReason::Copy(witness) => NodeError::Ended(StopReason::ClonedDirectory { id, witness }),
+        ExitReason::Copy(reporter) => {
+            NodeError::Ended(StopReason::ClonedDirectory { id, reporter })
+        }
         ExitReason::Removed(id) => NodeError::Start(StartError::Removed(id)),
         reason => panic!("m{machine} cannot start: {reason}"),
     };
@@ -191,9 +196,10 @@ impl Running {
             let knows_members = || host.root_status().is_some_and(|it| it.knows_members());
             io.endpoint.save(knows_members).expect(DISK_WORKS);
             let Some(reason) = host.stop_reason() else { continue };
-            if let (StopReason::ClonedDirectory { witness, .. }, Some(boots)) = (reason, self.boots)
+            if let (StopReason::ClonedDirectory { reporter, .. }, Some(boots)) =
+                (reason, self.boots)
             {
-                boots.mark_copy(&self.record, witness).expect(DISK_WORKS);
+                boots.mark_copy(&self.record, reporter).expect(DISK_WORKS);
             }
             return reason;
         }
@@ -293,8 +299,8 @@ impl HostIo for Io {
 
     fn recovery(&mut self, report: RecoveryReport) {
         tracing::warn!("{report}");
-        if let RecoveryReport::RolledBack { witness } = report {
-            (self.rolled_back)(witness);
+        if let RecoveryReport::RolledBack { reporter } = report {
+            (self.rolled_back)(reporter);
         }
     }
 }

@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use jangada::NodeId;
 use jangada::identity::StateRecord;
-use jangada::raw::Handle;
-use jangada::{NodeError, NodeId};
+use jangada::raw::{Handle, NodeError};
 use jangada_net::TransportLimits;
 use jangada_net::handshake::NEWEST_VERSION;
 use jangada_ops::joining::{
@@ -156,7 +156,7 @@ impl Process {
     ) -> Result<Opened<A>, NodeError> {
         let (world, machine, cluster_id) = (Rc::clone(&self.world), self.machine, settings.cluster);
         let place = (&self.world.network, machine, &data.disk);
-        let rolled_back = move |witness| world.checks.rolled_back(&world, machine, witness);
+        let rolled_back = move |reporter| world.checks.rolled_back(&world, machine, reporter);
         let (running, handle) = member::open(settings, place, state_machine, rolled_back)?;
         tracing::info!(member = %data.id(), cluster = format!("{cluster_id:x}"), "opened the log");
         let application = application(handle.clone());

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::io;
 use std::time::SystemTime;
 
-use jangada::{Context, Index, Replicated, View};
+use jangada::{Context, Index, Replicated, SnapshotView};
 use jangada_shards::driver::Blob;
 use jangada_shards::{Key, Layout, MemoryShard, QueryContext, REQUEST_BYTES_MAX, Shard, Span};
 use jangada_sim::Choices;
@@ -110,7 +110,7 @@ pub(crate) trait State: Send {
     fn keep(&mut self, span: Span, context: &Context);
     fn bytes(&self) -> u64;
     fn middle_key(&self) -> Option<Key>;
-    fn view(&self) -> View;
+    fn view(&self) -> SnapshotView;
     fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()>;
     fn checksum(&self) -> Option<u64>;
     fn copy(&self) -> Box<dyn State>;
@@ -151,7 +151,7 @@ where
         S::Layout::middle_key(&self.0)
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         self.0.view()
     }
 

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use jangada::driver::{
     AppliedState, Event, LogRequest, LogResponse, Origin, Place, generation_of, host_of, member_id,
 };
-use jangada::{GroupId, Index, NodeId, RoleKind, Term};
+use jangada::{GroupId, Index, NodeId, Term};
 use jangada_net::{PeerMessage, Route};
-use jangada_raft::{Configuration, Raft, SoftState};
+use jangada_raft::{Configuration, Raft, RoleKind, SoftState};
 use jangada_shards::Span;
 use jangada_sim::invariants::{Durable, Invariants, Violation, Written};
 use jangada_wal::Recovered;
@@ -449,7 +449,7 @@ impl Checker {
         let generation = generation_of(place.member);
         journal.count("members created");
         journal.note(place, format_args!("creates generation {generation}: {origin:?}"));
-        if *origin == Origin::Founder {
+        if *origin == Origin::Bootstrap {
             self.record(place.group).founder = Some(host);
         }
         if self.exists(place) && self.damaged != Some(host) {

@@ -49,10 +49,14 @@ mod upgrades;
 mod world;
 
 pub use application::Request;
-pub use jangada_sim::{Choices, Plan, TestFailure};
+#[doc(hidden)]
+pub use jangada_sim::Plan;
+#[doc(inline)]
+pub use jangada_sim::{Choices, TestFailure};
 pub use simulation::ShardSimulation;
+#[doc(hidden)]
 pub use store::ShardedScenario;
 
-/// The table of a run's [`Counts`](jangada_sim::run::scenario::Counts) that says how often groups
-/// were split, members removed, and so on.
+/// **Unstable.** The table of a run's [`Counts`](jangada_sim::run::scenario::Counts) that says how
+/// often groups were split, members removed, and so on.
 pub const HAPPENED: &str = "happened";

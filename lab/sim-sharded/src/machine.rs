@@ -8,7 +8,9 @@ use jangada::driver::Place;
 use jangada::host::Machines;
 use jangada::raw::{COMMAND_VERSION_MAX, Versions};
 use jangada::replica::Replica;
-use jangada::{Context, GroupId, Index, IntoReplica, Placement, Snapshot, StateMachine, View};
+use jangada::{
+    Context, GroupId, Index, IntoReplica, Placement, Snapshot, SnapshotView, StateMachine,
+};
 use jangada_shards::driver::Range;
 use jangada_shards::{Key, QueryContext, Shard, Span, Splittable};
 use serde::{Deserialize, Serialize};
@@ -117,9 +119,9 @@ impl StateMachine for Observed {
 }
 
 impl Snapshot for Observed {
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let (History(history), state) = (self.history, self.state.view());
-        View::new(move |output| {
+        SnapshotView::new(move |output| {
             output.write_all(&[HISTORY_MARK, history.to_le_bytes()].concat())?;
             state.write_to(output)
         })

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use jangada::driver::{Place, host_of};
 use jangada::host::{MemberState, member_name};
 use jangada::raw::Status;
-use jangada::{GroupId, NodeId, RoleKind};
+use jangada::{GroupId, NodeId};
+use jangada_raft::RoleKind;
 use jangada_shards::driver::{Directory, covers_all_keys, plan};
 use jangada_sim::Rest;
 

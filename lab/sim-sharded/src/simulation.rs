@@ -85,7 +85,8 @@ impl ShardSimulation {
         ShardSimulation { seeds, ..self }
     }
 
-    /// Sets the hosts, clients, faults and duration. A run lasts three times the plan's duration.
+    /// **Unstable.** Sets the hosts, clients, faults and duration. A run lasts three times the
+    /// plan's duration.
     #[must_use]
     pub fn plan(self, plan: Plan) -> ShardSimulation {
         ShardSimulation { plan, ..self }
@@ -105,8 +106,8 @@ impl ShardSimulation {
         counts.iter().for_each(|([_, what, _], count)| println!("{count:>8} {what}"));
     }
 
-    /// Splits the state at many keys without a cluster, and then runs the seeds. Returns how often
-    /// ranges were split, moved and so on.
+    /// **Unstable.** Splits the state at many keys without a cluster, and then runs the seeds.
+    /// Returns how often ranges were split, moved and so on.
     ///
     /// # Errors
     /// At the first violation.
@@ -188,6 +189,7 @@ fn ask(state: &mut dyn State, request: &Operation, number: u64) -> Shown {
     }
 }
 
+/// **Unstable.** For the simulator's command line and searches.
 impl Scenario for ShardSimulation {
     fn name(&self) -> &'static str {
         self.name

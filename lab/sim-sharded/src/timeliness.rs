@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use jangada::driver::{Member, host_of};
 use jangada::raw::StateMachine;
-use jangada::{GroupId, NodeId, RoleKind};
-use jangada_raft::{Configuration, Term};
+use jangada::{GroupId, NodeId};
+use jangada_raft::{Configuration, RoleKind, Term};
 use jangada_sim::world::timeliness::{CUT_OFF_CANNOT_SERVE, CUT_OFF_TENTHS_MAX, is_cut_off};
 
 use crate::world::World;

@@ -17,11 +17,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jangada::driver::{Event, RequestId};
-use jangada::entry::{EntryBuilder, EntryType, HEADER_BYTES, ProposalId};
-use jangada::net::LeaderCallRejection;
 use jangada::raw::LeaderCall;
-use jangada::{NodeId, RoleKind, Term};
+use jangada::{NodeId, Term};
+use jangada_entry::{EntryBuilder, EntryType, HEADER_BYTES, ProposalId};
 use jangada_listen::{Limiter, Limits, ResponseMemory, Share};
+use jangada_net::LeaderCallRejection;
+use jangada_raft::RoleKind;
 use jangada_sim::clients::pending_requests::{PendingRequests, Response};
 use jangada_sim::invariants::Violation;
 use jangada_sim::run::scenario::Counts;

@@ -1,5 +1,5 @@
-//! Checks the members' queues, windows and buffers against their production limits, and records the
-//! highest size of each.
+//! **Unstable.** Checks the members' queues, windows and buffers against their production limits,
+//! and records the highest size of each.
 //!
 //! A queue that grows without bound breaks no safety property, so no other check would notice it in
 //! a run of a few seconds.

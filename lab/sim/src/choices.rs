@@ -1,4 +1,4 @@
-//! The source of every decision in a simulated run.
+//! **Unstable.** The source of every decision in a simulated run.
 //!
 //! 1. The same seed gives the same decisions on every host and with every version of every
 //!    dependency, so a recorded seed keeps its meaning.

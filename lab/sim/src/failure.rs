@@ -1,4 +1,4 @@
-//! The report of a failed run, in the full world and in the core world.
+//! **Unstable.** The report of a failed run, in the full world and in the core world.
 
 use crate::faults::FaultCounts;
 use crate::world::timeline::Line;

@@ -1,4 +1,4 @@
-//! Draws whether a fault happens, and suppresses single occurrences for the shrinker.
+//! **Unstable.** Draws whether a fault happens, and suppresses single occurrences for the shrinker.
 //!
 //! A suppression must change the rest of the run as little as possible:
 //!

@@ -1,4 +1,4 @@
-//! The faults of a run, with their rates and counts.
+//! **Unstable.** The faults of a run, with their rates and counts.
 //!
 //! Each seed draws its own rates, and most of them are zero. If everything failed all the time, no
 //! run would reach the bugs that need a long quiet phase first (swarm testing).

@@ -1,4 +1,5 @@
-//! The operations of a store's clients and their results, for [`crate::linearizability`].
+//! **Unstable.** The operations of a store's clients and their results, for
+//! [`crate::linearizability`].
 //!
 //! Clients may be simulated or real. They share one monotonic clock with any unit.
 //!

@@ -1,5 +1,5 @@
-//! The safety invariants that must hold at every step, across all members: figure 3 of the paper,
-//! and the durability that figure 2 demands before a message is sent.
+//! **Unstable.** The safety invariants that must hold at every step, across all members: figure 3
+//! of the paper, and the durability that figure 2 demands before a message is sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -57,6 +57,11 @@
 //!
 //! [`Simulation::durable`] takes a state machine with its own storage. For one of the byte layer,
 //! implement [`Application`] and [`Clients`].
+//!
+//! # Stability
+//!
+//! The stable API is [`Simulation`] and the other types on this page. All modules are **unstable**,
+//! as is every item whose documentation begins with that word: any release may change them.
 
 pub mod application;
 pub mod bounds;
@@ -80,25 +85,35 @@ pub mod world;
 
 mod exit_reason;
 
-pub use application::Application;
+#[doc(inline)]
 pub use application::calls::Calls;
-pub use bounds::Bounds;
+#[doc(inline)]
 pub use choices::Choices;
-pub use clients::Clients;
+#[doc(inline)]
 pub use clients::proposers::Sent;
-pub use disk::ledger::{CorruptionCounts, Ledger};
-pub use disk::sectors::SECTOR_BYTES;
-pub use disk::{DiskHandle, Moment, SimDisk, SimFile};
-pub use failure::Failure;
-pub use faults::{Fault, FaultCounts, FaultRates};
-pub use run::explore::{Found, explore};
-pub use run::plan::{FaultPlan, Plan};
-pub use run::scenario::{Held, Scenario};
+#[doc(inline)]
 pub use run::seed::Seed;
+#[doc(inline)]
 pub use run::simulation::{Simulation, TestFailure};
-pub use run::sweep::{SweepOptions, sweep};
-pub use run::{Report, Rest, run};
-pub use world::operator::OperatorActions;
-pub use world::topology::Topology;
-pub use world::trace::Trace;
-pub use world::{World, WorldOptions};
+
+// Short paths into the unstable modules, for the other instruments.
+#[doc(hidden)]
+pub use self::{
+    application::Application,
+    bounds::Bounds,
+    clients::Clients,
+    disk::ledger::{CorruptionCounts, Ledger},
+    disk::sectors::SECTOR_BYTES,
+    disk::{DiskHandle, Moment, SimDisk, SimFile},
+    failure::Failure,
+    faults::{Fault, FaultCounts, FaultRates},
+    run::explore::{Found, explore},
+    run::plan::{FaultPlan, Plan},
+    run::scenario::{Held, Scenario},
+    run::sweep::{SweepOptions, sweep},
+    run::{Report, Rest, run},
+    world::operator::OperatorActions,
+    world::topology::Topology,
+    world::trace::Trace,
+    world::{World, WorldOptions},
+};

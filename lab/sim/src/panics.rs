@@ -1,4 +1,5 @@
-//! Catches panics of the code under test and records their messages without printing them.
+//! **Unstable.** Catches panics of the code under test and records their messages without printing
+//! them.
 
 use std::cell::{Cell, RefCell};
 use std::panic::{self, AssertUnwindSafe, PanicHookInfo};

@@ -320,7 +320,7 @@ fn a_member_of_three_returns_to_the_state_of_its_peers() {
 }
 
 #[test]
-fn a_member_whose_log_ends_before_its_last_shutdown_recovers_without_a_witness() {
+fn a_member_whose_log_ends_before_its_last_shutdown_recovers_without_a_peers_report() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
         put(&cluster, 2, "key", "copied").await;

@@ -1,4 +1,4 @@
-//! Drives a [`Member`]: feeds it events, and carries out its effects.
+//! **Unstable.** Drives a [`Member`]: feeds it events, and carries out its effects.
 //!
 //! The order of a member's effects matters for safety and for speed. If each runtime had its own
 //! loop over them, the simulator would test an order that no server runs. So there is only

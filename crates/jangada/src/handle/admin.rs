@@ -13,7 +13,7 @@ use jangada_net::ConfigurationTag;
 use jangada_raft::{Configuration, MemberChange, NodeId, Term};
 
 use crate::handle::naming::Naming;
-use crate::handle::operation::Changed;
+use crate::handle::operation::WatchFuture;
 use crate::handle::{Handle, Proposed, block_on, lock};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::Membership;
@@ -268,9 +268,9 @@ impl<M: StateMachine> MembershipWatch<M> {
     ///
     /// # Cancel safety
     /// Dropping the future loses no change.
-    pub fn changed(&mut self) -> Changed<'_, Arc<Membership>> {
+    pub fn changed(&mut self) -> WatchFuture<'_, Arc<Membership>> {
         let MembershipWatch { handle, place, seen } = self;
-        Changed::new(std::future::poll_fn(move |context| {
+        WatchFuture::new(std::future::poll_fn(move |context| {
             let next = handle.poll_watch(*place, seen, context);
             if let Poll::Ready(Some(membership)) = &next {
                 seen.clone_from(membership);

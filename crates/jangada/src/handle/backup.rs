@@ -71,7 +71,7 @@ pub enum BackupError {
     Unsupported,
     /// The state machine has no snapshot at present.
     #[error("no backup: {0}")]
-    Snapshot(#[source] SnapshotError),
+    Snapshot(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// This member is writing another backup.
     #[error("this member is writing another backup; wait until it is complete")]
     Busy,
@@ -80,11 +80,21 @@ pub enum BackupError {
     Io(#[source] io::Error),
 }
 
+fn snapshot_failed(error: SnapshotError) -> BackupError {
+    BackupError::Snapshot(Box::new(error))
+}
+
 impl BackupError {
     /// Whether it is safe to repeat the call, and that may succeed, later or on another member.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::Read(_) | Self::Busy | Self::Snapshot(SnapshotError::Unavailable))
+        match self {
+            Self::Read(_) | Self::Busy => true,
+            Self::Snapshot(error) => {
+                matches!(error.downcast_ref(), Some(SnapshotError::Unavailable))
+            }
+            Self::Unsupported | Self::Io(_) => false,
+        }
     }
 }
 
@@ -162,7 +172,7 @@ impl<M: StateMachine> BackupPermit<M> {
         self.0.shared().push_unless_stopped(Event::View(request));
         let (support, view) = response.await.map_err(|_| BackupError::Read(ReadError::Stopped))?;
         let kind = kind_of(support).ok_or(BackupError::Unsupported)?;
-        Ok(BackupView { kind, source: view.map_err(BackupError::Snapshot)?, _permit: self })
+        Ok(BackupView { kind, source: view.map_err(snapshot_failed)?, _permit: self })
     }
 }
 
@@ -204,7 +214,7 @@ impl<M: StateMachine> BackupView<M> {
         stream.write_part(&Part { content: record, is_last: false }).map_err(BackupError::Io)?;
         match source {
             BackupSource::Streamed(mut reader) => loop {
-                let chunk = reader.next(CHUNK_BYTES).map_err(BackupError::Snapshot)?;
+                let chunk = reader.next(CHUNK_BYTES).map_err(snapshot_failed)?;
                 let part = Part { content: chunk.bytes, is_last: chunk.is_last };
                 stream.write_part(&part).map_err(BackupError::Io)?;
                 if part.is_last {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::handle::Handle;
 use crate::handle::naming::Naming;
-use crate::handle::operation::Changed;
+use crate::handle::operation::WatchFuture;
 use crate::machine::StateMachine;
 use crate::member::Status;
 
@@ -75,10 +75,10 @@ impl<M: StateMachine> LeadershipWatch<M> {
     ///
     /// # Cancel safety
     /// Dropping the future loses no change.
-    pub fn changed(&mut self) -> Changed<'_, Leadership> {
+    pub fn changed(&mut self) -> WatchFuture<'_, Leadership> {
         let LeadershipWatch { handle, place, seen } = self;
         let naming = handle.naming();
-        Changed::new(poll_fn(move |context| {
+        WatchFuture::new(poll_fn(move |context| {
             let find = |now: &Status| {
                 Some(Leadership::of(now, naming)).filter(|leadership| Some(*leadership) != *seen)
             };

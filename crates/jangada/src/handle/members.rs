@@ -137,8 +137,8 @@ pub enum MemberError {
     Invalid,
     /// The leader's member list differs from this member's, although both are up to date.
     #[error(
-        "the founders of this cluster were given different member lists; make this change on the \
-         leader"
+        "the initial members of this cluster were given different member lists; make this change \
+         on the leader"
     )]
     ListsDiffer,
     /// No leader was found in time. The change may still take effect, and can be repeated safely.

@@ -8,14 +8,14 @@ use crate::handle::block_on;
 /// The result of work that a node does on its own thread, such as starting or stopping. The work
 /// proceeds even if this is never polled.
 ///
-/// Await it on any async runtime, or call [`Operation::wait`] without one. The method that returns
+/// Await it on any async runtime, or call [`NodeFuture::wait`] without one. The method that returns
 /// it says what dropping it does.
 #[must_use = "await it, or call `wait`"]
-pub struct Operation<T>(Pin<Box<dyn Future<Output = T> + Send>>);
+pub struct NodeFuture<T>(Pin<Box<dyn Future<Output = T> + Send>>);
 
-impl<T> Operation<T> {
-    pub(crate) fn new(future: impl Future<Output = T> + Send + 'static) -> Operation<T> {
-        Operation(Box::pin(future))
+impl<T> NodeFuture<T> {
+    pub(crate) fn new(future: impl Future<Output = T> + Send + 'static) -> NodeFuture<T> {
+        NodeFuture(Box::pin(future))
     }
 
     /// Blocks the calling thread until the result is there.
@@ -26,7 +26,7 @@ impl<T> Operation<T> {
     }
 }
 
-impl<T> Future for Operation<T> {
+impl<T> Future for NodeFuture<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
@@ -34,23 +34,23 @@ impl<T> Future for Operation<T> {
     }
 }
 
-impl<T> std::fmt::Debug for Operation<T> {
+impl<T> std::fmt::Debug for NodeFuture<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Operation").finish_non_exhaustive()
+        f.debug_struct("NodeFuture").finish_non_exhaustive()
     }
 }
 
-/// The next change that a watch sees. Await it on any async runtime, or call [`Changed::wait`]
+/// The next change that a watch sees. Await it on any async runtime, or call [`WatchFuture::wait`]
 /// without one.
 ///
 /// # Cancel safety
 /// Dropping this loses no change.
 #[must_use = "await it, or call `wait`"]
-pub struct Changed<'a, T>(Pin<Box<dyn Future<Output = Option<T>> + Send + 'a>>);
+pub struct WatchFuture<'a, T>(Pin<Box<dyn Future<Output = Option<T>> + Send + 'a>>);
 
-impl<'a, T> Changed<'a, T> {
-    pub(crate) fn new(future: impl Future<Output = Option<T>> + Send + 'a) -> Changed<'a, T> {
-        Changed(Box::pin(future))
+impl<'a, T> WatchFuture<'a, T> {
+    pub(crate) fn new(future: impl Future<Output = Option<T>> + Send + 'a) -> WatchFuture<'a, T> {
+        WatchFuture(Box::pin(future))
     }
 
     /// Blocks the calling thread until there is a change. `None` once the member has stopped.
@@ -60,7 +60,7 @@ impl<'a, T> Changed<'a, T> {
     }
 }
 
-impl<T> Future for Changed<'_, T> {
+impl<T> Future for WatchFuture<'_, T> {
     type Output = Option<T>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
@@ -68,8 +68,8 @@ impl<T> Future for Changed<'_, T> {
     }
 }
 
-impl<T> std::fmt::Debug for Changed<'_, T> {
+impl<T> std::fmt::Debug for WatchFuture<'_, T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Changed").finish_non_exhaustive()
+        f.debug_struct("WatchFuture").finish_non_exhaustive()
     }
 }

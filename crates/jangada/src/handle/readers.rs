@@ -19,6 +19,7 @@ use crate::machine::StateMachine;
 
 /// Whether a reader sees the entries that are applied after it was created.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
 pub enum ReaderKind {
     /// It does not: a cloned map, a RocksDB snapshot. A thread takes a new reader if its own is too
     /// old for a query, and drops it when no query waits. Taking one waits for the batch that is

@@ -17,7 +17,7 @@ use super::root::RootIo;
 use crate::driver::serving::ServingDriver;
 use crate::handle::admin::ResponseFuture;
 use crate::handle::naming::Naming;
-use crate::handle::operation::Operation;
+use crate::handle::operation::NodeFuture;
 use crate::handle::{Handle, Inbox, ReadError};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
@@ -121,7 +121,7 @@ pub(crate) trait AnyHandle: Send + Sync {
         change: MemberChange,
     ) -> ResponseFuture<Result<Configuration, ChangeError>>;
     fn transfer_leadership(&self, to: NodeId) -> ResponseFuture<Result<NodeId, TransferError>>;
-    fn read_barrier(&self) -> Operation<Result<(), ReadError>>;
+    fn read_barrier(&self) -> NodeFuture<Result<(), ReadError>>;
     fn propose_change(&self, change: GroupChange);
     /// Returns the underlying [`Handle`], for downcasting.
     fn as_any(&self) -> &dyn Any;
@@ -292,8 +292,8 @@ impl<M: StateMachine> AnyHandle for Handle<M> {
         self.request_transfer(Some(to), Naming::Members)
     }
 
-    fn read_barrier(&self) -> Operation<Result<(), ReadError>> {
-        Operation::new(Handle::read_barrier(self))
+    fn read_barrier(&self) -> NodeFuture<Result<(), ReadError>> {
+        NodeFuture::new(Handle::read_barrier(self))
     }
 
     fn propose_change(&self, change: GroupChange) {

@@ -38,7 +38,7 @@ pub(super) enum Contents {
     Stored,
     /// An empty state, because the member is new.
     Nothing,
-    /// The state in this backup, for the founder of a restored group.
+    /// The state in this backup, for the initial member of a restored group.
     Backup(Backup),
 }
 

@@ -94,15 +94,15 @@ impl GoalContext<'_> {
             .is_some_and(|running| !running.member.supports_snapshots())
     }
 
-    /// Begins to open the founder, which is the first member and only voter of a new group. Returns
-    /// `false` if this host already has a member or a tombstone with the group's ID.
+    /// Begins to open the initial member of a new group, which is its only voter. Returns `false`
+    /// if this host already has a member or a tombstone with the group's ID.
     pub(crate) fn open_founder(&mut self, backup: Option<Backup>) -> bool {
         if self.state().is_some() {
             return false;
         }
         let place = Place { group: self.group, member: member_id(1, self.shared().host_id()) };
         let contents = backup.map_or(Contents::Nothing, Contents::Backup);
-        self.members.open(place, Origin::Founder, contents);
+        self.members.open(place, Origin::Bootstrap, contents);
         true
     }
 

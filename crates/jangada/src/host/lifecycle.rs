@@ -188,7 +188,7 @@ impl Members {
         let place = *place;
         let origin = opening.origin.clone();
         let mut last_applied = machine.last_applied();
-        if origin == Origin::Founder {
+        if origin == Origin::Bootstrap {
             last_applied.configuration = Configuration::of_voters([place.member]);
         }
         opening.machine = Some(machine);

@@ -1,4 +1,4 @@
-//! The host: all members of one process, as a sans-I/O component.
+//! **Unstable.** The host: all members of one process, as a sans-I/O component.
 //!
 //! If each group had its own thread, log and connections, a process could afford only a few dozen
 //! groups. So one [`Host`] steps many members, and turns their effects into one write to a shared

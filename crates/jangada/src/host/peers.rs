@@ -35,8 +35,8 @@ pub(super) enum HostChange {
     Peer(NodeId, LinkChange),
     /// The log's disk has become full, or has space again.
     Space { is_full: bool },
-    /// The peer `witness` has revealed that the log's disk is an older image.
-    RolledBack { witness: NodeId },
+    /// The peer `reporter` has revealed that the log's disk is an older image.
+    RolledBack { reporter: NodeId },
     /// All hosts have supported these encoded versions.
     Agreed(u16),
 }
@@ -250,7 +250,7 @@ impl Members {
                 self.log.is_full = is_full;
                 self.push_to_all(|| if is_full { Event::LogFull } else { Event::LogHasSpace });
             }
-            HostChange::RolledBack { witness } => self.rolled_back(witness),
+            HostChange::RolledBack { reporter } => self.rolled_back(reporter),
             HostChange::Agreed(level) => self.level_agreed(level),
         }
     }
@@ -276,22 +276,22 @@ impl Members {
 
     /// Makes every member recover because the disk is an older image, including the members that
     /// are still opening.
-    fn rolled_back(&mut self, witness: NodeId) {
+    fn rolled_back(&mut self, reporter: NodeId) {
         self.log.has_lost = true;
         self.log.rollbacks += 1;
         // Every thread requests the mark itself. The log keeps the order of requests only within
         // one thread, and the mark must follow the openings that this thread has requested.
         self.out.mark_loss();
-        let event = || Event::Group(GroupEvent::DiskRolledBack { witness });
+        let event = || Event::Group(GroupEvent::DiskRolledBack { reporter });
         self.push_to_all(event);
         for (_, slot) in self.table.iter_mut() {
             let Stage::Opening(opening) = &mut slot.stage else { continue };
             match &mut opening.origin {
-                // The log has not been asked to open this founder yet, and the group's ID is
+                // The log has not been asked to open this member yet, and the group's ID is
                 // random, so the disk cannot have lost anything of the group.
-                Origin::Founder if opening.machine.is_none() && !opening.has_log => continue,
+                Origin::Bootstrap if opening.machine.is_none() && !opening.has_log => continue,
                 Origin::Empty { is_recovering, .. } => *is_recovering = true,
-                Origin::Founder | Origin::Existing | Origin::Forced { .. } => {}
+                Origin::Bootstrap | Origin::Existing | Origin::Forced { .. } => {}
             }
             opening.events.push(event());
         }
@@ -333,9 +333,9 @@ impl Members {
         match report {
             // Only the first report is announced, because that announcement makes all members
             // recover.
-            RecoveryReport::RolledBack { witness } if self.log.rollbacks == 0 => {
-                tracing::warn!(%group, witness = %host_of(witness), "{report}");
-                self.announce(HostChange::RolledBack { witness });
+            RecoveryReport::RolledBack { reporter } if self.log.rollbacks == 0 => {
+                tracing::warn!(%group, reporter = %host_of(reporter), "{report}");
+                self.announce(HostChange::RolledBack { reporter });
             }
             RecoveryReport::Waiting { last } => tracing::error!(
                 %group,

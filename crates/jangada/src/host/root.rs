@@ -231,9 +231,10 @@ impl Io for RootIo<'_> {
         // After the root member's next write, the peers accept this host again. By then the log
         // must record that no hosted member may vote. So the host requests that mark here, ahead of
         // the write.
-        if let (RecoveryReport::RolledBack { witness }, Some(members)) = (report, &mut self.members)
+        if let (RecoveryReport::RolledBack { reporter }, Some(members)) =
+            (report, &mut self.members)
         {
-            members.announce(HostChange::RolledBack { witness });
+            members.announce(HostChange::RolledBack { reporter });
             members.out.emit(self.io);
         }
         self.io.recovery(report);

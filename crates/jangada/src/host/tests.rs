@@ -288,8 +288,8 @@ fn a_full_host_creates_no_member() {
     }
 }
 
-/// A forced member may have the last copy of its group, and peers from before the force may still
-/// answer its probes.
+/// A forced member may have the last copy of its group, and peers from before the forced recovery
+/// may still answer its probes.
 #[test]
 fn a_removal_by_an_earlier_history_removes_no_member() {
     let forced = Term(3).next_history();

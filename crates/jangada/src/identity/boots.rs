@@ -62,7 +62,7 @@ impl Boots {
         record.update(|state| state.boots.count = state.boots.count.saturating_add(starts))
     }
 
-    /// Records that `witness` recognised a copy, unless another process has taken the directory
+    /// Records that `reporter` recognised a copy, unless another process has taken the directory
     /// over.
     ///
     /// # Errors
@@ -70,12 +70,12 @@ impl Boots {
     pub fn mark_copy<D: Disk + Clone>(
         self,
         record: &StateRecord<D>,
-        witness: NodeId,
+        reporter: NodeId,
     ) -> Result<(), OwnStateError> {
         if record.read_back()?.boots != self {
             return Ok(());
         }
-        Ok(record.update(|state| state.boots.copy_seen_by = Some(witness))?)
+        Ok(record.update(|state| state.boots.copy_seen_by = Some(reporter))?)
     }
 }
 

@@ -43,7 +43,7 @@ impl OwnState {
         bytes.put_u32_le(if self.was_forced { WAS_FORCED } else { 0 });
         bytes.put_u32_le(self.boots.count);
         bytes.put_u64_le(self.boots.boot_id);
-        bytes.put_u64_le(self.boots.copy_seen_by.map_or(0, |witness| witness.0));
+        bytes.put_u64_le(self.boots.copy_seen_by.map_or(0, |reporter| reporter.0));
         put_length(&mut bytes, self.peer_keys.len());
         for (peer, key) in &self.peer_keys {
             bytes.put_u64_le(peer.0);
@@ -64,8 +64,8 @@ impl OwnState {
         let flags = rest.try_get_u32_le().ok()?;
         let count = rest.try_get_u32_le().ok()?;
         let boot_id = rest.try_get_u64_le().ok()?;
-        let witness = rest.try_get_u64_le().ok()?;
-        let copy_seen_by = (witness != 0).then_some(NodeId(witness));
+        let reporter = rest.try_get_u64_le().ok()?;
+        let copy_seen_by = (reporter != 0).then_some(NodeId(reporter));
         let mut peer_keys = BTreeMap::new();
         for _ in 0..rest.try_get_u32_le().ok()? {
             let peer = NodeId(rest.try_get_u64_le().ok()?);

@@ -18,7 +18,7 @@ use crate::member::entry_cache::bytes_of;
 use crate::member::{LogBatch, LogPurge, LogRead, RepairCommand, RepairResult};
 
 /// A log, for a runtime that drives a [`Member`](crate::driver::Member) itself. A [`Node`](crate::raw::Node)
-/// takes the simpler [`LogStore`](crate::raw::LogStore).
+/// takes the simpler [`LogStore`](crate::backend::LogStore).
 ///
 /// One thread makes all calls, in the order of the member's effects.
 pub trait Log: Send + 'static {

@@ -57,7 +57,7 @@ pub enum Origin {
     },
     /// The first member of a new group. Its log begins after the last applied entry, with the
     /// configuration there.
-    Founder,
+    Bootstrap,
     /// As [`Origin::Existing`], and then the member becomes the only voter of its group.
     Forced {
         /// The cluster time of the last applied entry, in milliseconds since the Unix epoch. The

@@ -290,7 +290,7 @@ impl<D: Disk> SharedLog<D> {
     ) -> Option<Change<'static>> {
         let (term, is_recovering) = match *origin {
             Origin::Empty { term, is_recovering } => (term, is_recovering),
-            Origin::Founder => (Term(0), false),
+            Origin::Bootstrap => (Term(0), false),
             Origin::Existing | Origin::Forced { .. } => return None,
         };
         let is_new = group != self.wal.identity().group
@@ -300,7 +300,7 @@ impl<D: Disk> SharedLog<D> {
                 .tombstone(group)
                 .is_none_or(|tombstone| tombstone.member < member && !tombstone.is_deleted);
         // A member that the log has forgotten may still have its state machine.
-        let start = match *origin == Origin::Founder || last_applied.applied.index > Index(0) {
+        let start = match *origin == Origin::Bootstrap || last_applied.applied.index > Index(0) {
             true => Box::new(last_applied.clone()),
             false => Box::default(),
         };

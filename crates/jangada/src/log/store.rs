@@ -40,7 +40,7 @@ use crate::member::{LogBatch, LogPurge, LogRead, RepairCommand, RepairResult};
 ///
 /// A write that fails with [`ErrorKind::StorageFull`] or [`ErrorKind::QuotaExceeded`] must change
 /// nothing, and is retried each second. At the start, any error is returned as
-/// [`NodeError::LogStore`](crate::NodeError::LogStore). Afterwards, any other error or a corrupted
+/// [`NodeErrorKind::Io`](crate::NodeErrorKind::Io). Afterwards, any other error or a corrupted
 /// entry **ends the process**.
 pub trait LogStore: Send + 'static {
     /// The record of the last write, if any.

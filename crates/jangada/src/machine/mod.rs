@@ -15,7 +15,7 @@ use jangada_entry::Entry;
 use jangada_raft::Index;
 
 use crate::machine::snapshot::{
-    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, View,
+    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, SnapshotView,
 };
 
 /// The result of one applied command.
@@ -221,8 +221,8 @@ pub trait StateMachine: Send + 'static {
     /// The member asks for one after every [`Options::save_after_bytes`](crate::raw::Options) of
     /// entries, or after as many bytes as the last saved state has, if that is more. It also asks
     /// if a backup or a follower needs a state that is newer than the saved one.
-    fn view(&self) -> View {
-        View::new(|_| Err(io::Error::other("the state machine does not implement `view`")))
+    fn view(&self) -> SnapshotView {
+        SnapshotView::new(|_| Err(io::Error::other("the state machine does not implement `view`")))
     }
 
     /// Replaces the whole state with what a [view](StateMachine::view) has written on any member.

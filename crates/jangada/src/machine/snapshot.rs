@@ -33,18 +33,20 @@ pub enum SnapshotSupport {
 ///
 /// Creating a view delays applying, so it should be cheap: a clone of a persistent collection or of
 /// copy-on-write `Arc`s, or a read transaction. Writing it may take any time.
-pub struct View(Box<WriteState>);
+pub struct SnapshotView(Box<WriteState>);
 
 type WriteState = dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send;
 
-impl View {
+impl SnapshotView {
     /// A view that `write` serialises. The writer that it receives is buffered.
     ///
     /// `write` must return the errors of that writer: the member then tries again with a new view
     /// if its disk was full. Any other error, and a panic, stop the member, because it could never
     /// purge its log again. Only the view of a durable state machine is retried after any error.
-    pub fn new(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static) -> View {
-        View(Box::new(write))
+    pub fn new(
+        write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static,
+    ) -> SnapshotView {
+        SnapshotView(Box::new(write))
     }
 
     /// Writes the state to `out`.
@@ -56,9 +58,9 @@ impl View {
     }
 }
 
-impl std::fmt::Debug for View {
+impl std::fmt::Debug for SnapshotView {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("View")
+        f.write_str("SnapshotView")
     }
 }
 

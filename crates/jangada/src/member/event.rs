@@ -372,7 +372,7 @@ pub enum StopReason {
     Removed(NodeId),
     /// Its data directory has been replaced.
     #[error(
-        "member {id} lost its data directory: member {witness} knows it by another incarnation \
+        "member {id} lost its data directory: member {reporter} knows it by another incarnation \
          ID, and what it voted and acknowledged then is gone, so it must not come back as the \
          same member; remove member {id}, add this host as a new member, under a new ID, and let \
          it join the cluster with an empty data directory"
@@ -381,11 +381,11 @@ pub enum StopReason {
         /// This member.
         id: NodeId,
         /// The member that knows it by another incarnation ID.
-        witness: NodeId,
+        reporter: NodeId,
     },
     /// Its data directory is a clone, and the original runs too.
     #[error(
-        "member {id} runs on a clone of its data directory and has stopped: member {witness} has \
+        "member {id} runs on a clone of its data directory and has stopped: member {reporter} has \
          met another process of it that runs at the same time; keep this directory until the \
          cluster is healthy without it, and check that the member list has the addresses of the \
          other process; if that is gone too, remove member {id} and add a new one, or, without a \
@@ -395,7 +395,7 @@ pub enum StopReason {
         /// This member.
         id: NodeId,
         /// The member that has met both.
-        witness: NodeId,
+        reporter: NodeId,
     },
     /// A leader lacks committed entries, so a majority has lost data. This member is one of the two
     /// named.

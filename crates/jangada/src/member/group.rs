@@ -114,7 +114,7 @@ pub enum GroupEvent {
     /// The root group has found that the host's disk is an older image. The member recovers.
     DiskRolledBack {
         /// The host that knows a later state of this one.
-        witness: NodeId,
+        reporter: NodeId,
     },
     /// The shared log needs space. The member saves or persists its state, and purges its log.
     Persist,

@@ -170,7 +170,7 @@ impl<M: StateMachine> Member<M> {
             _ if !self.is_hosted() => {}
             GroupEvent::PeerLevel { peer, level } => self.levels.hosted_peer_reported(peer, level),
             GroupEvent::AgreedLevel(level) => self.levels.ceiling = level,
-            GroupEvent::DiskRolledBack { witness } => self.rolled_back(witness),
+            GroupEvent::DiskRolledBack { reporter } => self.rolled_back(reporter),
             GroupEvent::SplitEstablished(new_group) => self.split_established(new_group),
             GroupEvent::CampaignSoon => self.campaign_soon(),
             GroupEvent::Propose(change) => self.propose_change(change),

@@ -306,14 +306,14 @@ impl<M: StateMachine> Member<M> {
             PeerRejection::Wiped => {
                 self.members.rejected_by.insert(by);
                 let voters = &self.raft.configuration().voters;
-                let witnesses =
+                let reporters =
                     voters.iter().filter(|id| self.members.rejected_by.contains(id)).count();
-                // The witness may be mistaken, so one is not enough against a member with a log.
-                let certain = self.raft.commit_index() == Index(0) || witnesses > voters.len() / 2;
+                // The reporter may be mistaken, so one is not enough against a member with a log.
+                let certain = self.raft.commit_index() == Index(0) || reporters > voters.len() / 2;
                 if !certain {
                     return;
                 }
-                StopReason::Wiped { id: self.id, witness: by }
+                StopReason::Wiped { id: self.id, reporter: by }
             }
             // Any program may listen at the address of a member that has not started yet.
             PeerRejection::ClonedDirectory | PeerRejection::OlderImage { .. }
@@ -322,20 +322,21 @@ impl<M: StateMachine> Member<M> {
                 return;
             }
             PeerRejection::OlderImage { boots } => return self.boot_count_rejected(by, boots),
-            // One witness is enough, or two copies could vote in one term.
+            // One reporter is enough, or two copies could vote in one term.
             PeerRejection::ClonedDirectory => {
-                StopReason::ClonedDirectory { id: self.id, witness: by }
+                StopReason::ClonedDirectory { id: self.id, reporter: by }
             }
         };
         self.stop_with(stop_reason);
     }
 
-    /// Whether the witness has no vote, and a voter other than this member has accepted this
-    /// process. A real witness repeats its rejection, so a copy acts on it once either has changed.
-    fn may_ignore_clone_report(&self, witness: NodeId) -> bool {
+    /// Whether the reporter has no vote, and a voter other than this member has accepted this
+    /// process. A real reporter repeats its rejection, so a copy acts on it once either has
+    /// changed.
+    fn may_ignore_clone_report(&self, reporter: NodeId) -> bool {
         let configuration = self.raft.configuration();
         let is_accepted = self.leader().is_some() && configuration.voters != [self.id];
-        is_accepted && !configuration.is_voter(witness)
+        is_accepted && !configuration.is_voter(reporter)
     }
 
     /// Stops this member if it was removed. It first waits an election timeout, so that a leader

@@ -42,7 +42,7 @@ pub enum RecoveryReport {
     /// The member has learned that its disk is an older image.
     RolledBack {
         /// The peer that knows a later state of this member.
-        witness: NodeId,
+        reporter: NodeId,
     },
     /// The member cannot recover, because the others elect no leader without it.
     Waiting {
@@ -128,25 +128,25 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// `witness` has met a start of this member with the count `boots`, and rejects this process.
-    pub(super) fn boot_count_rejected(&mut self, witness: NodeId, boots: u32) {
+    /// `reporter` has met a start of this member with the count `boots`, and rejects this process.
+    pub(super) fn boot_count_rejected(&mut self, reporter: NodeId, boots: u32) {
         if boots < self.recovery.boots_min {
-            return; // The rejection is late, or the witness waits for the other process to go.
+            return; // The rejection is late, or the reporter waits for the other process to go.
         }
         // A peer that is down may have met a still higher count. Counts begin at the Unix time in
         // seconds and rise more slowly, so the present time is likely to exceed all of them.
         let time_s = u32::try_from(self.now.wall_ms / 1000).unwrap_or(0);
         self.recovery.boots_min = boots.saturating_add(1).max(time_s);
-        self.rolled_back(witness);
+        self.rolled_back(reporter);
     }
 
     /// Marks the disk as an older image, and begins to recover.
     ///
     /// It reports that even if the member is marked already. The mark may be part of the image,
     /// from an earlier rollback from which the host's other members had recovered by then.
-    pub(super) fn rolled_back(&mut self, witness: NodeId) {
+    pub(super) fn rolled_back(&mut self, reporter: NodeId) {
         self.recovery.is_rolled_back = true;
-        self.effects.push(Effect::Recovery(RecoveryReport::RolledBack { witness }));
+        self.effects.push(Effect::Recovery(RecoveryReport::RolledBack { reporter }));
         self.queue_metadata();
         self.recover_if_rolled_back();
     }

@@ -12,7 +12,7 @@ use crate::machine::applied_state::MetadataError;
 use crate::machine::saved::SavedError;
 use crate::member::{StartError, StopReason};
 
-/// Why a member cannot run.
+/// Why a member cannot run, in detail. The root's [`NodeError`](crate::NodeError) wraps this type.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
@@ -34,7 +34,7 @@ pub enum NodeError {
         #[source]
         error: OwnStateError,
     },
-    /// The [`LogStore`](crate::raw::LogStore) fails, or does not hold what was written to it.
+    /// The [`LogStore`](crate::backend::LogStore) fails, or does not hold what was written to it.
     #[error("the log store cannot be opened: {0}")]
     LogStore(#[source] std::io::Error),
     /// The log belongs to another member or cluster.
@@ -137,7 +137,7 @@ pub enum NodeError {
     /// The configuration exceeds a limit.
     #[error("invalid configuration: {0}")]
     Config(String),
-    /// The member has stopped by itself.
+    /// The member has stopped of its own accord.
     #[error(transparent)]
     Ended(StopReason),
     /// Randomness, a thread or the transport is unavailable.

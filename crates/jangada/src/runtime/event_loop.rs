@@ -137,11 +137,11 @@ impl OpenedHost {
         let joined = threads.join(patience).await;
         let stop_reason = served.unwrap_or_else(|panic| resume_unwind(panic));
         joined?;
-        if let (Some(StopReason::ClonedDirectory { witness, .. }), Some(boots)) =
+        if let (Some(StopReason::ClonedDirectory { reporter, .. }), Some(boots)) =
             (stop_reason, self.boots)
         {
             // If it fails, the peers recognise the copy again.
-            let _ = boots.mark_copy(&record, witness);
+            let _ = boots.mark_copy(&record, reporter);
         }
         stop_reason.map_or(Ok(()), |stop_reason| Err(NodeError::Ended(stop_reason)))
     }
@@ -398,7 +398,7 @@ impl HostIo for Network {
 
     fn recovery(&mut self, report: RecoveryReport) {
         match report {
-            RecoveryReport::RolledBack { witness } => tracing::warn!(%witness, "{report}"),
+            RecoveryReport::RolledBack { reporter } => tracing::warn!(%reporter, "{report}"),
             RecoveryReport::Waiting { last } => {
                 tracing::error!(last_term = last.term.0, last_index = last.index.0, "{report}");
             }

@@ -45,7 +45,8 @@ pub(crate) fn join(
     let earlier = earlier_start(config)?;
     let member_list = match earlier.member_list {
         Some(saved) => saved,
-        // A founder whose configuration now says to join, or a log that opening will reject.
+        // An initial member whose configuration now says to join, or a log that opening will
+        // reject.
         None if earlier.has_log => MemberList::default(),
         None => {
             let fetched = wait_until_added(config, cluster, is_cancelled)?;

@@ -30,7 +30,7 @@ pub struct NodeMetrics {
     pub(super) log_rewritten_bytes: AtomicU64,
     /// When the log's write in progress began.
     log_write: Mutex<Option<Instant>>,
-    log_writes: Mutex<LogWrites>,
+    log_writes: Mutex<LogWriteMetrics>,
     peers: Mutex<Vec<PeerStats>>,
     workers: Option<Workers>,
     /// `None` on a host without groups.
@@ -60,7 +60,7 @@ impl NodeMetrics {
         writes.count += 1;
         writes.time += took;
         writes.bytes += bytes;
-        if let Some(bucket) = LogWrites::BOUNDS.iter().position(|bound| took <= *bound) {
+        if let Some(bucket) = LogWriteMetrics::BOUNDS.iter().position(|bound| took <= *bound) {
             writes.buckets[bucket..].iter_mut().for_each(|count| *count += 1);
         }
     }
@@ -78,18 +78,19 @@ impl NodeMetrics {
 
 /// The batches written and synced since the start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct LogWrites {
+#[non_exhaustive]
+pub struct LogWriteMetrics {
     /// Their number.
     pub count: u64,
     /// Their total time.
     pub time: Duration,
     /// The bytes of their entries.
     pub bytes: u64,
-    /// For each of [`LogWrites::BOUNDS`], how many took at most that long.
+    /// For each of [`LogWriteMetrics::BOUNDS`], how many took at most that long.
     pub buckets: [u64; 8],
 }
 
-impl LogWrites {
+impl LogWriteMetrics {
     /// The upper bounds of the buckets, from a disk with a protected cache to one that costs a
     /// leader its role.
     pub const BOUNDS: [Duration; 8] = [
@@ -112,7 +113,7 @@ impl LogWrites {
 #[non_exhaustive]
 pub struct Metrics {
     /// The member's role.
-    pub role: RoleKind,
+    pub role: RaftRole,
     /// Its current term.
     pub term: Term,
     /// The leader, if known.
@@ -142,7 +143,7 @@ pub struct Metrics {
     /// The age of the log's write in progress, or zero.
     pub log_write_in_progress: Duration,
     /// The log's completed writes.
-    pub log_writes: LogWrites,
+    pub log_writes: LogWriteMetrics,
     /// The bytes that the log has written again in order to release old segments. Only a host with
     /// groups does that.
     pub log_rewritten_bytes: u64,
@@ -157,7 +158,7 @@ pub struct Metrics {
     /// Whether one call of the state machine has lasted for two election timeouts.
     pub blocked: bool,
     /// Each peer's counters, about a second old.
-    pub peers: Vec<PeerStats>,
+    pub peers: Vec<PeerMetrics>,
     /// The members of hosted groups on this host.
     pub hosted_members: u64,
     /// How many of them lead their group.
@@ -177,13 +178,14 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// For a member on your own event loop: from [`Handle::status`](crate::raw::Handle::status) and
+    /// **Unstable.** The metrics of a member on your own event loop, from
+    /// [`Handle::status`](crate::raw::Handle::status) and
     /// [`Opened::metrics`](crate::raw::Opened::metrics).
     #[must_use]
     pub fn new(status: &Status, counters: &NodeMetrics) -> Metrics {
         let hosted = counters.groups.as_ref().map(|groups| groups.counts()).unwrap_or_default();
         Metrics {
-            role: status.soft_state.role,
+            role: RaftRole::of(status.soft_state.role),
             term: status.soft_state.term,
             leader: status.soft_state.leader,
             can_serve: status.can_serve,
@@ -205,7 +207,7 @@ impl Metrics {
             quarantined: status.quarantine.is_some(),
             diverged: status.hashes_differ.is_some(),
             blocked: status.is_blocked,
-            peers: counters.peers(),
+            peers: counters.peers().into_iter().map(PeerMetrics::of).collect(),
             hosted_members: hosted.members,
             hosted_leaders: hosted.leaders,
             hosted_failed: hosted.failed,
@@ -224,9 +226,97 @@ impl Metrics {
     }
 }
 
+/// A member's role in its current term (figure 4 of the Raft paper).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum RaftRole {
+    /// Responds to leaders and candidates. A learner has this role too.
+    Follower,
+    /// Asks whether it could win an election, without raising its term (thesis §9.6).
+    PreCandidate,
+    /// Requests votes.
+    Candidate,
+    /// Orders the commands, and replicates the log.
+    Leader,
+}
+
+impl RaftRole {
+    fn of(role: RoleKind) -> RaftRole {
+        match role {
+            RoleKind::Follower => RaftRole::Follower,
+            RoleKind::PreCandidate => RaftRole::PreCandidate,
+            RoleKind::Candidate => RaftRole::Candidate,
+            RoleKind::Leader => RaftRole::Leader,
+        }
+    }
+}
+
+/// A member's connections to one peer, and their traffic since the member's start.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PeerMetrics {
+    /// The peer.
+    pub peer: NodeId,
+    /// Whether the control connection to the peer is open, or is being reopened before the peer
+    /// counts as down.
+    pub up: bool,
+    /// The incarnation of its data directory, if this member has met it over TCP.
+    pub incarnation: Option<u64>,
+    /// The number of open connections to the peer.
+    pub connections_open: usize,
+    /// The number of open connections from the peer.
+    pub incoming_open: usize,
+    /// Messages queued for sending.
+    pub sent_messages: u64,
+    /// Bytes written to sockets, messages only.
+    pub sent_bytes: u64,
+    /// Messages delivered.
+    pub received_messages: u64,
+    /// Bytes of the delivered messages.
+    pub received_bytes: u64,
+    /// Bytes in the send queues.
+    pub queued_bytes: usize,
+    /// Messages not queued, because the connection was not open or its queue was full.
+    pub send_failures: u64,
+    /// Invalid messages. One of the root group ends its connection, and those of other groups are
+    /// dropped.
+    pub receive_failures: u64,
+    /// Connections that broke.
+    pub connections_lost: u64,
+    /// Failed connection attempts.
+    pub dial_failures: u64,
+    /// Rejected handshakes, on either side.
+    pub refusals: u64,
+    /// The report about the last clone of the peer.
+    pub copy_seen: Option<String>,
+}
+
+impl PeerMetrics {
+    fn of(stats: PeerStats) -> PeerMetrics {
+        PeerMetrics {
+            peer: stats.peer,
+            up: stats.up,
+            incarnation: stats.incarnation,
+            connections_open: stats.connections_open,
+            incoming_open: stats.incoming_open,
+            sent_messages: stats.sent_messages,
+            sent_bytes: stats.sent_bytes,
+            received_messages: stats.received_messages,
+            received_bytes: stats.received_bytes,
+            queued_bytes: stats.queued_bytes,
+            send_failures: stats.send_failures,
+            receive_failures: stats.receive_failures,
+            connections_lost: stats.connections_lost,
+            dial_failures: stats.dial_failures,
+            refusals: stats.refusals,
+            copy_seen: stats.copy_seen,
+        }
+    }
+}
+
 struct Prometheus<'a>(&'a Metrics);
 
-type PeerValue = fn(&PeerStats) -> u64;
+type PeerValue = fn(&PeerMetrics) -> u64;
 
 /// The name, help text and value of each metric that has a `peer` label.
 const PEER_METRICS: [(&str, &str, PeerValue); 5] = [
@@ -244,7 +334,7 @@ impl Display for Prometheus<'_> {
             ("term", "The current term.", all.term.0),
             ("has_leader", "Whether a leader is known.", all.leader.is_some().into()),
             ("can_serve", "Whether requests can be expected to succeed.", all.can_serve.into()),
-            ("is_leader", "Whether this member leads.", (all.role == RoleKind::Leader).into()),
+            ("is_leader", "Whether this member leads.", (all.role == RaftRole::Leader).into()),
             ("leader_changes_total", "Leader changes seen.", all.leader_changes),
             ("voters", "Voters in the configuration.", all.voters as u64),
             ("last_index", "The last entry of the log.", all.last_index.0),
@@ -286,9 +376,10 @@ impl Display for Prometheus<'_> {
         describe(f, name, "gauge", "The age of the log's unfinished write.")?;
         writeln!(f, "jangada_raft_{name} {}", all.log_write_in_progress.as_secs_f64())?;
 
-        let (name, LogWrites { count, time, buckets, .. }) = ("log_write_seconds", all.log_writes);
+        let (name, LogWriteMetrics { count, time, buckets, .. }) =
+            ("log_write_seconds", all.log_writes);
         describe(f, name, "histogram", "The time to write and sync a batch of the log.")?;
-        for (bound, count) in LogWrites::BOUNDS.iter().zip(buckets) {
+        for (bound, count) in LogWriteMetrics::BOUNDS.iter().zip(buckets) {
             let bound = bound.as_micros() as f64 / 1e6;
             writeln!(f, "jangada_raft_{name}_bucket{{le=\"{bound}\"}} {count}")?;
         }

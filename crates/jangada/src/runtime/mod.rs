@@ -34,10 +34,11 @@ mod peer_log;
 mod pool;
 mod restore;
 mod snapshot_thread;
+pub(crate) mod stable_error;
 mod transport;
 
 pub use error::NodeError;
-pub use metrics::{LogWrites, Metrics, NodeMetrics};
+pub use metrics::{LogWriteMetrics, Metrics, NodeMetrics, PeerMetrics, RaftRole};
 pub use node::{Node, NodeExit};
 pub use open::{Opened, open};
 pub use restore::{RestoreError, restore};

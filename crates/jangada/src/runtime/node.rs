@@ -17,8 +17,9 @@ use super::groups::{GroupMachines, OpenFailure};
 use super::metrics::{Metrics, NodeMetrics};
 use super::open::{Opened, lock_directory, open, open_with_groups, open_with_state};
 use super::restore::restore_into;
+use super::stable_error;
 use crate::handle::Handle;
-use crate::handle::operation::Operation;
+use crate::handle::operation::NodeFuture;
 use crate::host::operations::Groups;
 use crate::identity::config::Config;
 use crate::machine::StateMachine;
@@ -40,10 +41,10 @@ pub enum NodeExit {
     Removed,
     /// The member must not continue in its cluster, for a reason other than its removal.
     #[error(transparent)]
-    Ended(StopReason),
+    Ended(stable_error::NodeError),
     /// The operating system has refused something that the member needs.
     #[error(transparent)]
-    Failed(Arc<NodeError>),
+    Failed(stable_error::NodeError),
     /// The state machine or a query has panicked, with this message.
     #[error("the node has stopped because of a panic: {0}")]
     Panicked(String),
@@ -54,9 +55,11 @@ impl NodeExit {
         match ended {
             Ok(()) => NodeExit::Requested,
             Err(NodeError::Ended(StopReason::Removed(_))) => NodeExit::Removed,
-            Err(NodeError::Ended(reason)) => NodeExit::Ended(reason),
+            Err(error @ NodeError::Ended(_)) => {
+                NodeExit::Ended(stable_error::NodeError::new(error))
+            }
             Err(NodeError::Panicked(message)) => NodeExit::Panicked(message),
-            Err(error) => NodeExit::Failed(Arc::new(error)),
+            Err(error) => NodeExit::Failed(stable_error::NodeError::new(error)),
         }
     }
 }
@@ -100,7 +103,7 @@ impl<M: StateMachine> Node<M> {
     /// # Cancel safety
     /// Dropping the future stops the member, which then closes its files in the background. Until
     /// it has, another start in its directory fails with [`NodeError::Log`] at the lock.
-    pub fn start(config: Config, machine: M) -> Operation<Result<Node<M>, NodeError>> {
+    pub fn start(config: Config, machine: M) -> NodeFuture<Result<Node<M>, NodeError>> {
         Node::launch(move |_| open(config, machine))
     }
 
@@ -122,10 +125,10 @@ impl<M: StateMachine> Node<M> {
         config: Config,
         root: M,
         open: impl Fn(GroupId, &Path) -> Result<G, OpenFailure> + Send + Sync + 'static,
-    ) -> Operation<Result<WithGroups<M, G>, NodeError>> {
+    ) -> NodeFuture<Result<WithGroups<M, G>, NodeError>> {
         let machines = GroupMachines::new(open);
         let starting = Node::launch(move |_| open_with_groups(config, root, machines));
-        Operation::new(async move {
+        NodeFuture::new(async move {
             let node = starting.await?;
             let groups = node.groups();
             Ok((node, groups))
@@ -149,7 +152,7 @@ impl<M: StateMachine> Node<M> {
         config: Config,
         backup: impl Read + Send + 'static,
         machine: M,
-    ) -> Operation<Result<Node<M>, NodeError>> {
+    ) -> NodeFuture<Result<Node<M>, NodeError>> {
         Node::launch(move |is_cancelled| open_restored(config, backup, machine, is_cancelled))
     }
 
@@ -157,7 +160,7 @@ impl<M: StateMachine> Node<M> {
     /// whether the returned future has been dropped.
     pub(crate) fn launch(
         prepare: impl FnOnce(&dyn Fn() -> bool) -> Result<Opened<M>, NodeError> + Send + 'static,
-    ) -> Operation<Result<Node<M>, NodeError>> {
+    ) -> NodeFuture<Result<Node<M>, NodeError>> {
         let (report_start, started) = oneshot::channel();
         let (report_exit, exit) = watch::channel(None);
         let spawned = std::thread::Builder::new().name("jangada-node".into()).spawn(move || {
@@ -170,7 +173,7 @@ impl<M: StateMachine> Node<M> {
                 report_exit.send_replace(Some(NodeExit::of(catch_panic(|| run(opened)))));
             }
         });
-        Operation::new(async move {
+        NodeFuture::new(async move {
             spawned.map_err(NodeError::System)?;
             let running = started.await.expect("the thread reports every outcome of the start")?;
             Ok(Node { running, exit, is_stopping: false })
@@ -193,9 +196,9 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Cancel safety
     /// Dropping the future affects nothing else.
-    pub fn stopped(&self) -> Operation<NodeExit> {
+    pub fn stopped(&self) -> NodeFuture<NodeExit> {
         let mut exit = self.exit.clone();
-        Operation::new(async move {
+        NodeFuture::new(async move {
             let exit = exit.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
             exit.expect("the thread reports every end of the member")
         })
@@ -209,11 +212,11 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Cancel safety
     /// The member stops even if the future is dropped.
-    pub fn stop(mut self) -> Operation<Result<(), NodeExit>> {
+    pub fn stop(mut self) -> NodeFuture<Result<(), NodeExit>> {
         self.is_stopping = true;
         let stopped = self.stopped();
         drop(self);
-        Operation::new(async move {
+        NodeFuture::new(async move {
             match stopped.await {
                 NodeExit::Requested | NodeExit::Removed => Ok(()),
                 failure => Err(failure),

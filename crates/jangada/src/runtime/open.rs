@@ -135,8 +135,8 @@ pub(super) fn open_with_state<M: StateMachine>(
     let groups_directory = groups_directory.transpose().map_err(NodeError::Config)?;
     let disk = lock_directory(&mut config)?;
     let record = open_record(&mut config, &disk)?;
-    if let Some(witness) = copy_seen_by(&config, &record) {
-        return Err(NodeError::Ended(StopReason::ClonedDirectory { id: config.id, witness }));
+    if let Some(reporter) = copy_seen_by(&config, &record) {
+        return Err(NodeError::Ended(StopReason::ClonedDirectory { id: config.id, reporter }));
     }
     let saved = SavedState::recover(&disk).map_err(NodeError::Saved)?;
     let applied = match &saved {

@@ -1,26 +1,18 @@
 //! The configuration of a [`Node`](crate::Node), and its builder.
 
+use std::fmt::Display;
 use std::net::TcpListener;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use jangada_net::custom::PeerTransport;
-use jangada_net::{PeerListener, Security, host_port, is_secured};
+use jangada_net::{PeerListener, host_port, is_secured};
 use jangada_raft::{NodeId, VOTERS_MAX};
 
 use crate::handle::members::is_dialable;
 use crate::identity::config::{self as raw, InitialClusterState, MemberAddress};
 use crate::log::store::LogStore;
-
-/// The shortest interval or timeout, which is the resolution of the timers.
-const TIME_MIN: Duration = Duration::from_millis(1);
-
-/// The default number of heartbeats in one election timeout, as in etcd.
-const HEARTBEATS_PER_TIMEOUT: u32 = 10;
-
-/// The default request timeout is this time plus two election timeouts, as in etcd.
-const REQUEST_TIME: Duration = Duration::from_secs(5);
+use crate::typed::timeouts::Timeouts;
 
 /// The smallest size to which a low `snapshot_after_bytes` shrinks the log's segments: one page.
 const SEGMENT_BYTES_MIN: u64 = 4 << 10;
@@ -30,8 +22,8 @@ const SEGMENT_BYTES_MIN: u64 = 4 << 10;
 /// ```
 /// use jangada::{Config, NodeId};
 ///
-/// // The founders of a cluster all list the same members.
-/// let founder = Config::builder(NodeId(1), "data/1")
+/// // The initial members bootstrap the cluster. They all have the same list.
+/// let initial = Config::builder(NodeId(1), "data/1")
 ///     .members([(NodeId(1), "10.0.0.1:7000"), (NodeId(2), "10.0.0.2:7000")])
 ///     .build()?;
 ///
@@ -75,45 +67,29 @@ impl Config {
             join: Vec::new(),
             listeners: Vec::new(),
             cluster: None,
-            election_timeout: None,
-            heartbeat_interval: None,
-            request_timeout: None,
+            timeouts: Timeouts::default(),
             snapshot_after_bytes: None,
             retained_log_bytes: None,
         }
     }
 }
 
-/// Why a configuration is invalid.
+/// Why a configuration is invalid. The text names the setting, and says how to correct it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConfigError {
-    /// Neither the founders nor a cluster to join were given.
-    #[error("no cluster is given; found one with `members`, or call `address` and `join`")]
-    NoCluster,
-    /// A member that joins has no address.
-    #[error("a member that joins needs an address of its own; call `address`")]
-    NoAddress,
-    /// The members do not include this one.
-    #[error("member {0} is not among the members; list it too, or use `address` and `join`")]
-    NotAMember(NodeId),
-    /// Two members have the same ID.
-    #[error("member {0} is listed twice; give each member its own ID")]
-    DuplicateId(NodeId),
-    /// Two members have the same address.
-    #[error("the address {0} is listed twice; give each member its own")]
-    DuplicateAddress(String),
-    /// An address cannot be used.
-    #[error("invalid address \"{address}\": {reason}")]
-    Address {
-        /// The address.
-        address: String,
-        /// What is wrong with the address, and what to do.
-        reason: &'static str,
-    },
-    /// A setting is out of range, or contradicts another.
-    #[error("invalid configuration: {0}")]
-    Invalid(String),
+#[error("{0}")]
+pub struct ConfigError(pub(super) String);
+
+impl ConfigError {
+    /// **Unstable.** A setting is out of range, or contradicts another.
+    pub fn invalid(description: impl Display) -> ConfigError {
+        ConfigError(format!("invalid configuration: {description}"))
+    }
+
+    /// **Unstable.** An address cannot be used. `reason` says what is wrong, and what to do.
+    #[must_use]
+    pub fn address(address: &str, reason: &str) -> ConfigError {
+        ConfigError(format!("invalid address \"{address}\": {reason}"))
+    }
 }
 
 /// Builds a [`Config`]. It needs either [`members`](Self::members), or [`address`](Self::address)
@@ -128,16 +104,14 @@ pub struct ConfigBuilder {
     join: Vec<String>,
     listeners: Vec<TcpListener>,
     cluster: Option<u64>,
-    election_timeout: Option<Duration>,
-    heartbeat_interval: Option<Duration>,
-    request_timeout: Option<Duration>,
+    timeouts: Timeouts,
     snapshot_after_bytes: Option<u64>,
     retained_log_bytes: Option<u64>,
 }
 
 impl ConfigBuilder {
-    /// The founders of a new cluster, including this member, each with its `host:port`. All
-    /// founders need the same list.
+    /// The initial members of a new cluster, including this member, each with its `host:port`. They
+    /// bootstrap the cluster, and all need the same list.
     ///
     /// After the first start the log knows the members, so the list can stay as it is when members
     /// are added or removed.
@@ -153,7 +127,7 @@ impl ConfigBuilder {
     }
 
     /// The `host:port` at which the other members reach this member, exactly as given to
-    /// [`add_member`](crate::Handle::add_member). A founder does not need this call, because
+    /// [`add_member`](crate::Handle::add_member). An initial member needs no such call, because
     /// [`members`](Self::members) lists its address.
     pub fn address(mut self, address: impl Into<String>) -> Self {
         self.address = Some(address.into());
@@ -191,8 +165,8 @@ impl ConfigBuilder {
     }
 
     /// The cluster ID. Members with different cluster IDs reject one another, which protects a
-    /// cluster from a wrong address. The ID never changes. By default a founder uses 0, and a
-    /// member that joins adopts the ID of its cluster.
+    /// cluster from a wrong address. The ID never changes. By default an initial member uses 0, and
+    /// a member that joins adopts the ID of its cluster.
     pub fn cluster_id(mut self, cluster: u64) -> Self {
         self.cluster = Some(cluster);
         self
@@ -201,21 +175,21 @@ impl ConfigBuilder {
     /// The shortest time that a follower waits for a silent leader before it campaigns. The timeout
     /// should cover ten round trips between the members. By default one second.
     pub fn election_timeout(mut self, timeout: Duration) -> Self {
-        self.election_timeout = Some(timeout);
+        self.timeouts.election_timeout = Some(timeout);
         self
     }
 
     /// The interval between a leader's heartbeats: at most half the election timeout, and by
     /// default a tenth.
     pub fn heartbeat_interval(mut self, interval: Duration) -> Self {
-        self.heartbeat_interval = Some(interval);
+        self.timeouts.heartbeat_interval = Some(interval);
         self
     }
 
     /// How long a request waits for a leader, and how long a proposal then waits for its result. By
     /// default five seconds plus two election timeouts.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
-        self.request_timeout = Some(timeout);
+        self.timeouts.request_timeout = Some(timeout);
         self
     }
 
@@ -246,10 +220,25 @@ impl ConfigBuilder {
         self
     }
 
-    /// Secures the connections between members, usually with `jangada::tls::PeerSecurity::mutual`
-    /// of the feature `tls`. Every address must then begin with `https://`.
-    pub fn tls(mut self, security: impl Security + 'static) -> Self {
-        self.raw.security = Some(Arc::new(security));
+    /// The most bytes of commands that are applied in one batch. Replies and queries wait for the
+    /// end of a batch, so lower this value if commands are slow. By default 4 MiB.
+    pub fn apply_bytes_max(mut self, bytes: u64) -> Self {
+        self.raw.options.apply_bytes_max = bytes;
+        self
+    }
+
+    /// The most bytes of one snapshot that are in flight to another member, and may be in memory at
+    /// either end. By default 16 MiB, which fills a gigabit link with a round trip of 100 ms.
+    pub fn snapshot_window_bytes_max(mut self, bytes: u64) -> Self {
+        self.raw.options.snapshot_window_bytes_max = bytes;
+        self
+    }
+
+    /// Secures the connections between members. Every address must then begin with `https://`.
+    /// Needs the feature `tls`.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, tls: super::tls::PeerTls) -> Self {
+        self.raw.security = Some(std::sync::Arc::new(tls.0));
         self
     }
 
@@ -321,8 +310,8 @@ impl ConfigBuilder {
         self
     }
 
-    /// Changes any setting of the lower layer. If this builder has a method for the setting, use
-    /// that method instead.
+    /// **Unstable.** Changes any setting of the lower layer. If this builder has a method for the
+    /// setting, use that method instead.
     pub fn advanced(mut self, change: impl FnOnce(&mut crate::raw::Config)) -> Self {
         change(&mut self.raw);
         self
@@ -334,7 +323,7 @@ impl ConfigBuilder {
     /// # Errors
     /// If a setting is missing or out of range, or contradicts another.
     pub fn build(mut self) -> Result<Config, ConfigError> {
-        self.set_times()?;
+        self.timeouts.copy_to(&mut self.raw.options).map_err(ConfigError::invalid)?;
         self.set_sizes();
         let start = if self.join.is_empty() { self.check_members()? } else { self.prepare_join()? };
         self.check_addresses()?;
@@ -342,43 +331,8 @@ impl ConfigBuilder {
         raw.cluster = cluster.unwrap_or(raw.cluster);
         let secured = raw.security.is_some();
         raw.listeners.extend(listeners.into_iter().map(|socket| PeerListener { socket, secured }));
-        raw.check().map_err(ConfigError::Invalid)?;
+        raw.check().map_err(ConfigError::invalid)?;
         Ok(Config { raw, start })
-    }
-
-    /// Copies the timeouts and the heartbeat interval into the lower layer's options, and checks
-    /// them. If only the election timeout is set, the other two are derived from it.
-    fn set_times(&mut self) -> Result<(), ConfigError> {
-        let options = &mut self.raw.options;
-        let election = self.election_timeout;
-        let heartbeat = election.map(|timeout| (timeout / HEARTBEATS_PER_TIMEOUT).max(TIME_MIN));
-        let request =
-            election.map(|timeout| timeout.saturating_mul(2).saturating_add(REQUEST_TIME));
-        let heartbeat = self.heartbeat_interval.or(heartbeat);
-        let request = self.request_timeout.or(request);
-        for (name, time, option) in [
-            ("election_timeout", election, &mut options.election_timeout_us),
-            ("heartbeat_interval", heartbeat, &mut options.heartbeat_interval_us),
-            ("request_timeout", request, &mut options.leader_wait_us),
-        ] {
-            let Some(time) = time else { continue };
-            if time < TIME_MIN {
-                return Err(invalid(format!(
-                    "`{name}` is {time:?}; make it at least {TIME_MIN:?}"
-                )));
-            }
-            *option = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        }
-        let election = Duration::from_micros(options.election_timeout_us);
-        let heartbeat = Duration::from_micros(options.heartbeat_interval_us);
-        if heartbeat > election / 2 {
-            return Err(invalid(format!(
-                "with an `election_timeout` of {election:?} and a `heartbeat_interval` of \
-                 {heartbeat:?}, one late heartbeat deposes the leader; make the timeout at least \
-                 twice as long as the interval"
-            )));
-        }
-        Ok(())
     }
 
     /// Copies the sizes for snapshots and for the retained log into the lower layer's options.
@@ -402,30 +356,41 @@ impl ConfigBuilder {
     fn check_members(&self) -> Result<Start, ConfigError> {
         let raw::Config { id, members, initial_cluster_state, .. } = &self.raw;
         if members.is_empty() {
-            return Err(ConfigError::NoCluster);
+            let text = "no cluster is given; bootstrap one with `members`, or call `address` and \
+                        `join`";
+            return Err(ConfigError(text.to_owned()));
         }
         for (position, member) in members.iter().enumerate() {
             let earlier = &members[..position];
             if earlier.iter().any(|other| other.id == member.id) {
-                return Err(ConfigError::DuplicateId(member.id));
+                let text =
+                    format!("member {} is listed twice; give each member its own ID", member.id);
+                return Err(ConfigError(text));
             }
             let is_taken =
                 |address: &&String| earlier.iter().any(|other| other.addresses.contains(address));
             if let Some(address) = member.addresses.iter().find(is_taken) {
-                return Err(ConfigError::DuplicateAddress(address.clone()));
+                let text =
+                    format!("the address {address} is listed twice; give each member its own");
+                return Err(ConfigError(text));
             }
         }
-        let own = members.iter().find(|member| member.id == *id);
-        let own = own.ok_or(ConfigError::NotAMember(*id))?;
+        let Some(own) = members.iter().find(|member| member.id == *id) else {
+            return Err(ConfigError(format!(
+                "member {id} is not among the members; list it too, or use `address` and `join`"
+            )));
+        };
         if let Some(address) =
             self.address.as_ref().filter(|address| !own.addresses.contains(address))
         {
             let reason = "`members` lists this member at another address; make the two agree";
-            return Err(ConfigError::Address { address: address.clone(), reason });
+            return Err(ConfigError::address(address, reason));
         }
         if *initial_cluster_state == InitialClusterState::Bootstrap && members.len() > VOTERS_MAX {
             let count = members.len();
-            return Err(invalid(format!("there are {count} founders; list at most {VOTERS_MAX}")));
+            return Err(ConfigError::invalid(format!(
+                "there are {count} initial members; list at most {VOTERS_MAX}"
+            )));
         }
         Ok(Start::Listed)
     }
@@ -434,21 +399,24 @@ impl ConfigBuilder {
     /// and makes the addresses given to `join` its seeds.
     fn prepare_join(&mut self) -> Result<Start, ConfigError> {
         if !self.raw.members.is_empty() {
-            return Err(invalid(
-                "both `members` and `join` are set; a founder needs only `members`, and a later \
-                 member only `address` and `join`",
+            return Err(ConfigError::invalid(
+                "both `members` and `join` are set; an initial member needs only `members`, and a \
+                 later member only `address` and `join`",
             ));
         }
         if self.raw.transport.is_some() {
-            return Err(invalid(
+            return Err(ConfigError::invalid(
                 "`join` needs the built-in transport; with your own, call `join_members`",
             ));
         }
-        let address = self.address.take().ok_or(ConfigError::NoAddress)?;
+        let Some(address) = self.address.take() else {
+            let text = "a member that joins needs an address of its own; call `address`";
+            return Err(ConfigError(text.to_owned()));
+        };
         self.join.retain(|other| host_port(other) != host_port(&address));
         if self.join.is_empty() {
             let reason = "a member cannot join itself; give `join` the address of another member";
-            return Err(ConfigError::Address { address, reason });
+            return Err(ConfigError::address(&address, reason));
         }
         self.raw.members = vec![MemberAddress { id: self.raw.id, addresses: vec![address] }];
         self.raw.seeds.append(&mut self.join);
@@ -471,12 +439,8 @@ impl ConfigBuilder {
                 (true, false, true) => "it would bypass TLS; write it as https://host:port",
                 (true, true, true) | (true, false, false) => continue,
             };
-            return Err(ConfigError::Address { address: address.clone(), reason });
+            return Err(ConfigError::address(address, reason));
         }
         Ok(())
     }
-}
-
-fn invalid(description: impl Into<String>) -> ConfigError {
-    ConfigError::Invalid(description.into())
 }

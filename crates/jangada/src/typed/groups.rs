@@ -35,7 +35,7 @@ impl<S: Replicated> Clone for Groups<S> {
     }
 }
 
-/// Wraps the groups of a host that was started through the lower layer, such as one in a simulator.
+/// **Unstable.** Wraps the groups of a host that was started through the lower layer.
 impl<S: Replicated> From<raw::Groups<Replica<S>>> for Groups<S> {
     fn from(raw: raw::Groups<Replica<S>>) -> Groups<S> {
         Groups { raw }
@@ -46,8 +46,8 @@ impl<S: Replicated> Groups<S> {
     /// Creates a group with an empty state on `hosts`, which need not include this host. Resolves
     /// with the group's ID once all those hosts vote.
     ///
-    /// The group is founded on this host, and then moved. If this host crashes meanwhile, the group
-    /// remains, empty, and [`Groups::list`] shows it.
+    /// The group is bootstrapped on this host, and then moved. If this host crashes meanwhile, the
+    /// group remains, empty, and [`Groups::list`] shows it.
     ///
     /// # Errors
     /// If a host is unknown, down or full: see [`GroupError`]. The group is then deleted again,
@@ -61,7 +61,7 @@ impl<S: Replicated> Groups<S> {
     /// crash has left behind.
     ///
     /// **Use each ID in one call only, also if that call fails.** Two hosts that are given the same
-    /// ID found two groups, whose members take each other for their peers.
+    /// ID create two groups, whose members take each other for their peers.
     ///
     /// # Errors
     /// As those two methods, and [`GroupError::IdInUse`] if this host knows the ID.
@@ -268,7 +268,7 @@ impl<S: Replicated> Groups<S> {
         self.raw.discard(id)
     }
 
-    /// The same groups in the lower layer.
+    /// **Unstable.** The same groups in the lower layer.
     #[must_use]
     pub fn raw(&self) -> &raw::Groups<Replica<S>> {
         &self.raw

@@ -12,28 +12,18 @@ use jangada_raft::{Index, NodeId, Term};
 
 use crate::handle::admin::ResponseFuture;
 use crate::handle::backup::{BackupError, BackupSummary};
+use crate::handle::leadership::Leadership;
+use crate::handle::operation::WatchFuture;
 use crate::handle::queries::{ReadContext, ReadLevel};
 use crate::handle::readers::ReaderKind;
 use crate::handle::{self as raw, block_on};
 use crate::member::{ProposeError, TransferError};
 use crate::typed::encoding::{COMMAND_BYTES_TYPICAL, encode_command};
 use crate::typed::machine::Replicated;
+use crate::typed::reads::{ReadBarrier, ReadFuture, Readers};
 use crate::typed::replica::Replica;
 use crate::typed::sessions::{PLAIN, SessionReply};
 use crate::typed::status::Status;
-
-/// A query in flight, which resolves with its result or a [`ReadError`](crate::ReadError). Dropping
-/// the future cancels the query, unless the query has begun to run.
-pub type Read<S, T> = raw::queries::Read<Replica<S>, T>;
-
-/// A [`Handle::read_barrier`] in flight.
-pub type ReadBarrier<S> = raw::ReadBarrier<Replica<S>>;
-
-/// Runs queries on readers of type `R`. See [`Handle::readers`].
-pub type Readers<S, R> = raw::readers::Readers<Replica<S>, R>;
-
-/// Watches the leader and the term for changes. See [`Handle::leadership`].
-pub type LeadershipWatch<S> = raw::leadership::LeadershipWatch<Replica<S>>;
 
 /// A handle to a running member. It is cheap to clone, and works from any thread.
 ///
@@ -50,8 +40,8 @@ impl<S: Replicated> Clone for Handle<S> {
     }
 }
 
-/// Wraps the handle of a member that was started through the lower layer, such as one on your own
-/// event loop.
+/// **Unstable.** Wraps the handle of a member that was started through the lower layer, such as one
+/// on your own event loop.
 impl<S: Replicated> From<raw::Handle<Replica<S>>> for Handle<S> {
     fn from(raw: raw::Handle<Replica<S>>) -> Handle<S> {
         Handle { raw }
@@ -66,18 +56,20 @@ impl<S: Replicated> Handle<S> {
     /// [`ProposeError::Stopped`] you cannot know whether the command was applied, so proposing it
     /// again may apply it twice. A [`Session`](crate::Session) retries safely, and keeps commands
     /// in order.
-    pub fn propose(&self, command: S::Command) -> Proposed<S> {
+    pub fn propose(&self, command: S::Command) -> ProposeFuture<S> {
         let version = S::command_version(&command);
-        Proposed(plain_entry::<S>(&command).map(|entry| self.raw.propose_buffer(entry, version)))
+        ProposeFuture(
+            plain_entry::<S>(&command).map(|entry| self.raw.propose_buffer(entry, version)),
+        )
     }
 
     /// As [`Handle::propose`], but fails with [`ProposeError::NoLeader`] unless this member leads
     /// in `term`. Use this method for a decision that only the leader of that term may take
-    /// ([`Leadership::fencing_token`](crate::Leadership::fencing_token)).
-    pub fn propose_in_term(&self, command: S::Command, term: Term) -> Proposed<S> {
+    /// ([`Leadership::fencing_token`]).
+    pub fn propose_in_term(&self, command: S::Command, term: Term) -> ProposeFuture<S> {
         let version = S::command_version(&command);
         let propose = |entry| self.raw.propose_in_term(entry, version, term);
-        Proposed(plain_entry::<S>(&command).map(propose))
+        ProposeFuture(plain_entry::<S>(&command).map(propose))
     }
 
     /// Runs a query on a state that includes every write acknowledged before this call, by any
@@ -85,8 +77,8 @@ impl<S: Replicated> Handle<S> {
     pub fn read<T: Send + 'static>(
         &self,
         query: impl FnOnce(&S) -> T + Send + 'static,
-    ) -> Read<S, T> {
-        self.raw.read(|replica| query(replica.machine()))
+    ) -> ReadFuture<S, T> {
+        ReadFuture(self.raw.read(|replica| query(replica.machine())))
     }
 
     /// Runs a query on the state machine, once this member has reached `level`.
@@ -99,15 +91,15 @@ impl<S: Replicated> Handle<S> {
         &self,
         level: ReadLevel,
         query: impl FnOnce(&S, ReadContext) -> T + Send + 'static,
-    ) -> Read<S, T> {
-        self.raw.read_at(level, |replica, context| query(replica.machine(), context))
+    ) -> ReadFuture<S, T> {
+        ReadFuture(self.raw.read_at(level, |replica, context| query(replica.machine(), context)))
     }
 
     /// Waits until this member has applied every entry committed before this call. If the state
     /// machine shares its state with other threads, their reads are then linearizable (thesis
     /// §6.4).
     pub fn read_barrier(&self) -> ReadBarrier<S> {
-        self.raw.read_barrier()
+        ReadBarrier(self.raw.read_barrier())
     }
 
     /// Starts threads for queries that must not delay writes. Each thread runs one query at a time
@@ -123,7 +115,7 @@ impl<S: Replicated> Handle<S> {
         threads: NonZeroUsize,
         open: impl Fn(&S) -> R + Send + Sync + 'static,
     ) -> io::Result<Readers<S, R>> {
-        self.raw.readers(kind, threads, move |replica| open(replica.machine()))
+        self.raw.readers(kind, threads, move |replica| open(replica.machine())).map(Readers)
     }
 
     /// The index of the last applied entry. The index covers every proposal that has succeeded
@@ -160,7 +152,7 @@ impl<S: Replicated> Handle<S> {
     /// you act on its state.
     #[must_use]
     pub fn leadership(&self) -> LeadershipWatch<S> {
-        self.raw.leadership()
+        LeadershipWatch(self.raw.leadership())
     }
 
     /// Transfers leadership to `to`, or to the most up-to-date voter, and resolves with the new
@@ -199,9 +191,9 @@ impl<S: Replicated> Handle<S> {
         self.raw.is_stopped()
     }
 
-    /// The same member in the lower layer, for its full status and for changing several members at
-    /// once. Do not propose through the raw handle: a command that cannot be decoded stops every
-    /// member.
+    /// **Unstable.** The same member in the lower layer, for its full status and for changing
+    /// several members at once. Do not propose through the raw handle: a command that cannot be
+    /// decoded stops every member.
     #[must_use]
     pub fn raw(&self) -> &raw::Handle<Replica<S>> {
         &self.raw
@@ -225,9 +217,9 @@ fn plain_entry<S: Replicated>(command: &S::Command) -> Result<BytesMut, ProposeE
 /// # Cancel safety
 /// Dropping the future leaves the command [in doubt](ProposeError::InDoubt). To wait again after a
 /// timeout, await `&mut proposed`.
-pub struct Proposed<S: Replicated>(Result<raw::Proposed<Replica<S>>, ProposeError>);
+pub struct ProposeFuture<S: Replicated>(Result<raw::Proposed<Replica<S>>, ProposeError>);
 
-impl<S: Replicated> Proposed<S> {
+impl<S: Replicated> ProposeFuture<S> {
     /// Blocks until the proposal has its result.
     ///
     /// # Errors
@@ -237,7 +229,7 @@ impl<S: Replicated> Proposed<S> {
     }
 }
 
-impl<S: Replicated> Future for Proposed<S> {
+impl<S: Replicated> Future for ProposeFuture<S> {
     type Output = Result<S::Reply, ProposeError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -248,5 +240,25 @@ impl<S: Replicated> Future for Proposed<S> {
             }),
             Err(error) => Poll::Ready(Err(*error)),
         }
+    }
+}
+
+/// Watches the leader and the term for changes. See [`Handle::leadership`].
+pub struct LeadershipWatch<S: Replicated>(raw::leadership::LeadershipWatch<Replica<S>>);
+
+impl<S: Replicated> LeadershipWatch<S> {
+    /// The current leadership, which does not count as seen. `None` once the member has stopped.
+    #[must_use]
+    pub fn current(&self) -> Option<Leadership> {
+        self.0.current()
+    }
+
+    /// Resolves at once the first time, and later waits for a change. Intermediate changes may be
+    /// skipped. `None` once the member has stopped.
+    ///
+    /// # Cancel safety
+    /// Dropping the future loses no change.
+    pub fn changed(&mut self) -> WatchFuture<'_, Leadership> {
+        self.0.changed()
     }
 }

@@ -8,7 +8,7 @@ use jangada_raft::{Index, Term};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::machine::snapshot::View;
+use crate::machine::snapshot::SnapshotView;
 use crate::machine::{CHECKSUM_INTERVAL, Placement};
 use crate::member::GroupId;
 use crate::typed::digest::digest;
@@ -327,7 +327,7 @@ impl Context {
 pub trait Snapshot {
     /// Captures the present state in a view, which another thread writes later. Nothing is applied
     /// until this method returns, so keep it cheap.
-    fn view(&self) -> View;
+    fn view(&self) -> SnapshotView;
 
     /// Replaces the state with what a view has written, on any member and in any earlier build.
     /// `input` is buffered, and ends where the view's output ended.
@@ -345,9 +345,9 @@ pub trait Snapshot {
 
 #[diagnostic::do_not_recommend]
 impl<T: Clone + Serialize + DeserializeOwned + Send + 'static> Snapshot for T {
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let state = self.clone();
-        View::new(move |output| encoding::write_state(&state, output))
+        SnapshotView::new(move |output| encoding::write_state(&state, output))
     }
 
     fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {

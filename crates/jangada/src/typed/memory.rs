@@ -13,7 +13,7 @@ use std::convert::Infallible;
 use std::io::{self, Read};
 
 use crate::machine::Placement;
-use crate::machine::snapshot::{SnapshotError, SnapshotSupport, View};
+use crate::machine::snapshot::{SnapshotError, SnapshotSupport, SnapshotView};
 use crate::typed::durable::StorageError;
 use crate::typed::machine::StateMachine;
 use crate::typed::replica::{Commands, IntoReplica, Replica, Results, Storage};
@@ -60,10 +60,10 @@ impl<S: StateMachine> Storage<S> for Memory<S> {
         self.0.state_digest()
     }
 
-    fn view(&self, sessions: &SessionTable) -> View {
+    fn view(&self, sessions: &SessionTable) -> SnapshotView {
         let rows = sessions.rows();
         let state = self.0.view();
-        View::new(move |output| {
+        SnapshotView::new(move |output| {
             output.write_all(&VERSION.to_le_bytes())?;
             output.write_all(&(rows.len() as u64).to_le_bytes())?;
             for (key, row) in rows {

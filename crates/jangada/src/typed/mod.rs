@@ -14,6 +14,10 @@ pub(crate) mod local;
 pub(crate) mod machine;
 mod memory;
 pub(crate) mod node;
+pub(crate) mod reads;
 pub(crate) mod replica;
 pub(crate) mod sessions;
 pub(crate) mod status;
+mod timeouts;
+#[cfg(feature = "tls")]
+pub(crate) mod tls;

@@ -12,14 +12,15 @@ use super::machine::Replicated;
 use super::replica::{IntoReplica, Replica};
 use crate::handle::admin::ResponseFuture;
 use crate::handle::members::{ClusterMember, MemberError};
-use crate::handle::operation::Operation;
+use crate::handle::operation::NodeFuture;
 use crate::member::GroupId;
-use crate::runtime::{self, GroupMachines, Metrics, NodeError, NodeExit};
+use crate::runtime::stable_error::NodeError;
+use crate::runtime::{self, GroupMachines, Metrics, NodeExit};
 
 /// One member of a networked cluster, with its log on disk and threads of its own.
 ///
 /// Its futures work with any async runtime and never block it. Without a runtime, call
-/// [`wait`](Operation::wait) on them.
+/// [`wait`](NodeFuture::wait) on them.
 ///
 /// Dropping a node stops it, and blocks until its files are closed. In async code, await
 /// [`Node::stop`] instead.
@@ -54,13 +55,13 @@ impl<S: Replicated> Node<S> {
     /// Dropping the future cancels the start. A start that waits to be added holds neither the
     /// directory nor the address. A start that is opening its state machine or recovering its log
     /// finishes that step in the background, and keeps the directory locked until then. Another
-    /// start then fails with [`NodeError::Log`], which names this process as the owner. To start
-    /// again at once, await the first start and [stop](Node::stop) its node, instead of dropping
-    /// it.
+    /// start then fails with [`InUse`](crate::NodeErrorKind::InUse), and names this process as the
+    /// owner. To start again at once, await the first start and [stop](Node::stop) its node,
+    /// instead of dropping it.
     pub fn start(
         config: Config,
         machine: impl IntoReplica<Machine = S>,
-    ) -> Operation<Result<Node<S>, NodeError>> {
+    ) -> NodeFuture<Result<Node<S>, NodeError>> {
         let Config { mut raw, start } = config;
         Node::wrap(runtime::Node::launch(move |is_cancelled| {
             if let Start::Join { cluster } = start {
@@ -106,9 +107,9 @@ impl<S: Replicated> Node<S> {
     /// ```
     ///
     /// # Errors
-    /// As [`Node::start`]. [`NodeError::Config`] if there is a
+    /// As [`Node::start`]. [`Config`](crate::NodeErrorKind::Config) if there is a
     /// [log store](crate::ConfigBuilder::log_store), or if a member's ID is not from 1 to 2^32 - 1.
-    /// [`NodeError::ForeignGroups`] if the [groups'
+    /// [`Data`](crate::NodeErrorKind::Data) if the [groups'
     /// directory](crate::ConfigBuilder::groups_directory) belongs to another log.
     ///
     /// # Cancel safety
@@ -117,27 +118,27 @@ impl<S: Replicated> Node<S> {
         config: Config,
         root: impl IntoReplica<Machine = S>,
         open: impl Fn(GroupId, &Path) -> I + Send + Sync + 'static,
-    ) -> Operation<Result<WithGroups<S, I::Machine>, NodeError>> {
+    ) -> NodeFuture<Result<WithGroups<S, I::Machine>, NodeError>> {
         let Config { mut raw, start } = config;
         let machines = GroupMachines::new(move |group, path| open(group, path).into_replica());
         let starting = Node::wrap(runtime::Node::launch(move |is_cancelled| {
             // Check the configuration first, so that an invalid host neither waits to be added nor
             // creates its directory.
-            raw.check_for_groups().map_err(NodeError::Config)?;
+            raw.check_for_groups().map_err(runtime::NodeError::Config)?;
             if let Start::Join { cluster } = start {
                 runtime::join(&mut raw, cluster, is_cancelled)?;
             }
             runtime::lock_directory(&mut raw)?;
             runtime::open_with_groups(raw, open_machine(root)?, machines)
         }));
-        Operation::new(async move {
+        NodeFuture::new(async move {
             let node = starting.await?;
             let groups = Groups::from(node.raw.groups::<Replica<I::Machine>>());
             Ok((node, groups))
         })
     }
 
-    /// Restores a [backup](Handle::backup) for one founder of a new cluster, and starts that
+    /// Restores a [backup](Handle::backup) for one initial member of a new cluster, and starts that
     /// member. The member's directory and `machine` must be empty. Later starts use
     /// [`Node::start`].
     ///
@@ -151,7 +152,8 @@ impl<S: Replicated> Node<S> {
     /// further group with [`Groups::restore`].
     ///
     /// # Errors
-    /// [`NodeError::Restore`], or as [`Node::start`].
+    /// [`NotEmpty`](crate::NodeErrorKind::NotEmpty), [`Backup`](crate::NodeErrorKind::Backup), or
+    /// as [`Node::start`].
     ///
     /// # Cancel safety
     /// Dropping the future restores nothing if the backup has not been read to its end. The
@@ -160,7 +162,7 @@ impl<S: Replicated> Node<S> {
         config: Config,
         backup: impl Read + Send + 'static,
         machine: impl IntoReplica<Machine = S>,
-    ) -> Operation<Result<Node<S>, NodeError>> {
+    ) -> NodeFuture<Result<Node<S>, NodeError>> {
         let mut raw = config.raw;
         Node::wrap(runtime::Node::launch(move |is_cancelled| {
             runtime::lock_directory(&mut raw)?;
@@ -185,7 +187,7 @@ impl<S: Replicated> Node<S> {
     ///
     /// # Cancel safety
     /// Dropping the future affects nothing else, so it can be a branch of a `select!`.
-    pub fn stopped(&self) -> Operation<NodeExit> {
+    pub fn stopped(&self) -> NodeFuture<NodeExit> {
         self.raw.stopped()
     }
 
@@ -197,16 +199,16 @@ impl<S: Replicated> Node<S> {
     ///
     /// # Cancel safety
     /// The node stops even if the future is dropped.
-    pub fn stop(self) -> Operation<Result<(), NodeExit>> {
+    pub fn stop(self) -> NodeFuture<Result<(), NodeExit>> {
         self.raw.stop()
     }
 
     /// Turns the start of a node of the lower layer into the start of a typed node.
     fn wrap(
-        starting: Operation<Result<runtime::Node<Replica<S>>, NodeError>>,
-    ) -> Operation<Result<Node<S>, NodeError>> {
-        Operation::new(async move {
-            let raw = starting.await?;
+        starting: NodeFuture<Result<runtime::Node<Replica<S>>, runtime::NodeError>>,
+    ) -> NodeFuture<Result<Node<S>, NodeError>> {
+        NodeFuture::new(async move {
+            let raw = starting.await.map_err(NodeError::new)?;
             Ok(Node { handle: Handle::from(raw.handle().clone()), raw })
         })
     }
@@ -218,8 +220,8 @@ impl<S: Replicated> std::fmt::Debug for Node<S> {
     }
 }
 
-fn open_machine<I: IntoReplica>(machine: I) -> Result<Replica<I::Machine>, NodeError> {
-    machine.into_replica().map_err(NodeError::Storage)
+fn open_machine<I: IntoReplica>(machine: I) -> Result<Replica<I::Machine>, runtime::NodeError> {
+    machine.into_replica().map_err(runtime::NodeError::Storage)
 }
 
 /// Membership changes. Any member accepts a change, which begins at the call, even if the future is

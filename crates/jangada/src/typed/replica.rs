@@ -16,7 +16,7 @@ use jangada_entry::Entry;
 use jangada_raft::Index;
 
 use crate::machine::snapshot::{
-    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, View,
+    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, SnapshotView,
 };
 use crate::machine::{self as raw, ApplyResult, BatchEnd, Placement};
 use crate::member::ProposeError;
@@ -29,7 +29,7 @@ use crate::typed::sessions::{SessionCommand, SessionReply, SessionTable};
 pub(crate) type Results<S> = Vec<ApplyResult<SessionReply<<S as Replicated>::Reply>>>;
 
 /// A state machine in a form that a member can run: any [`StateMachine`](crate::StateMachine), or a
-/// [`Durable`](crate::Durable).
+/// [`Durable`](crate::Durable). Only the library implements this trait.
 #[diagnostic::on_unimplemented(
     message = "a member cannot run `{Self}`",
     note = "for a state in memory, implement `jangada::StateMachine`",
@@ -39,7 +39,7 @@ pub trait IntoReplica: Send + 'static {
     /// The application's type, which queries receive.
     type Machine: Replicated;
 
-    /// Opens the state. The library calls this when it starts a member.
+    /// **Unstable.** Opens the state. The library calls this when it starts a member.
     ///
     /// # Errors
     /// If the storage fails, or the limits on sessions leave no room for a single session.
@@ -88,7 +88,7 @@ pub(crate) trait Storage<S: Replicated>: Send {
 
     // Only the storage for a state in memory implements the next two methods.
 
-    fn view(&self, _sessions: &SessionTable) -> View {
+    fn view(&self, _sessions: &SessionTable) -> SnapshotView {
         unreachable!("only a state in memory has whole snapshots")
     }
 
@@ -288,7 +288,7 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
         self.storage.snapshots()
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         self.storage.view(&self.sessions)
     }
 

@@ -5,12 +5,11 @@ use std::io::{self, Read, Seek, Write};
 use std::sync::mpsc;
 
 use bytes::Bytes;
+use jangada::backend::{LogStore, LogWrite};
 use jangada::driver::AppliedState;
-use jangada::raft::{LogId, Term};
-use jangada::raw::{LogStore, LogWrite, StateMachine, restore};
-use jangada::{
-    BackupError, BackupSummary, Handle, Index, IntoReplica, ReadError, RestoreError, Session,
-};
+use jangada::raw::{RestoreError, StateMachine, restore};
+use jangada::{BackupError, BackupSummary, Handle, Index, IntoReplica, ReadError, Session};
+use jangada_raft::{LogId, Term};
 
 use crate::applications::machines::{
     Cluster, OnDisk, Running, Streaming, Sum, Summing, session, sum, until,

@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use jangada::driver::generation_of;
+use jangada::raw::ChangeError;
 use jangada::replica::Step;
 use jangada::{
-    ChangeError, ConfigBuilder, Durable, GroupError, GroupId, GroupState, Groups, Handle,
-    HostProblem, MemberError, Node, NodeId, ProposeError, Session, TransferError, Trouble, raw,
+    ConfigBuilder, Durable, GroupError, GroupId, GroupState, Groups, Handle, HostProblem,
+    MemberError, MemberProblem, Node, NodeId, ProposeError, Session, TransferError, raw,
 };
 
 use crate::applications::machines::{Cluster, OnDisk, Sum, Summing, until};
@@ -559,7 +560,7 @@ fn a_panic_fails_only_its_member_which_can_then_be_moved_away() {
     assert!(reason.contains("poison"), "{reason}");
     assert_eq!(third.groups.get(id).err(), Some(GroupError::Failed { group: id, reason }));
     until("the report to the others", || {
-        (hosts[1].groups.status(id).unwrap().troubles == [(NodeId(3), Trouble::Failed)])
+        (hosts[1].groups.status(id).unwrap().problems == [(NodeId(3), MemberProblem::Failed)])
             .then_some(())
     });
     assert_eq!((third.add(other, 2), hosts[1].add(id, 1)), (2, 2));

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use jangada::replica::Replica;
 use jangada::{
-    Batch, Config, ConfigBuilder, Context, Durable, DurableStateMachine, DurableView, IntoReplica,
-    Node, NodeError, NodeId, Replicated, Session, SessionLimits, StateMachine, StorageError, View,
-    raw,
+    CommandBatch, Config, ConfigBuilder, Context, Durable, DurableStateMachine, DurableView,
+    IntoReplica, Node, NodeError, NodeId, Replicated, Session, SessionLimits, SnapshotView,
+    StateMachine, StorageError, raw,
 };
 use serde::{Deserialize, Serialize};
 
@@ -119,7 +119,7 @@ impl<const STREAMS: bool> Replicated for FileSum<STREAMS> {
 }
 
 impl<const STREAMS: bool> DurableStateMachine for FileSum<STREAMS> {
-    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError> {
+    fn apply(&mut self, batch: CommandBatch<'_, Self>) -> Result<(), StorageError> {
         if self.mistake == Some(Mistake::IgnoresBatch) {
             return Ok(());
         }
@@ -172,7 +172,7 @@ impl<const STREAMS: bool> DurableStateMachine for FileSum<STREAMS> {
             return Ok(DurableView::Files);
         }
         let written = self.streams_written.clone();
-        Ok(DurableView::Stream(View::new(move |output| {
+        Ok(DurableView::Stream(SnapshotView::new(move |output| {
             written.fetch_add(1, Ordering::Relaxed);
             output.write_all(&ballast)?;
             Ok(serde_json::to_writer(output, &contents)?)

@@ -9,7 +9,7 @@ use jangada::MemberRole::{Joining, Learner, Voter};
 use jangada::replica::Replica;
 use jangada::{
     Config, ConfigBuilder, ConfigError, Context, GroupId, Groups, IntoReplica, MemberError,
-    MemberRole, Node, NodeError, NodeExit, NodeId, RestoreError, StateMachine, StorageError,
+    MemberRole, Node, NodeError, NodeErrorKind, NodeExit, NodeId, StateMachine, StorageError, raw,
 };
 use serde::{Deserialize, Serialize};
 
@@ -158,7 +158,7 @@ async fn start_leaves_the_executor_free_and_stop_releases_the_directory() {
     assert_eq!(node.handle().propose(42).await, Ok(42));
     assert!(cluster.folder.path().join("1/log").is_dir());
     let second = Node::start(cluster.config(1), Counter::default()).await;
-    assert!(matches!(second, Err(NodeError::Log { .. })), "{second:?}");
+    assert!(matches!(&second, Err(error) if error.kind() == NodeErrorKind::InUse), "{second:?}");
 
     let waiting = [(); 2].map(|()| tokio::spawn(node.stopped()));
     node.stop().await.unwrap();
@@ -204,7 +204,7 @@ fn restore_starts_a_new_cluster_from_a_backup_and_only_in_an_empty_directory() {
         Node::restore(config, File::open(&path).unwrap(), Counter::default()).wait()
     };
     assert_eq!(add(&restore().unwrap(), 2), 42);
-    assert!(matches!(restore(), Err(NodeError::Restore(RestoreError::NotEmpty))));
+    assert!(matches!(restore(), Err(error) if error.kind() == NodeErrorKind::NotEmpty));
 }
 
 /// Counts how often it has loaded a state.
@@ -218,8 +218,8 @@ impl StateMachine for Loads {
 }
 
 impl jangada::Snapshot for Loads {
-    fn view(&self) -> jangada::View {
-        jangada::View::new(|_| Ok(()))
+    fn view(&self) -> jangada::SnapshotView {
+        jangada::SnapshotView::new(|_| Ok(()))
     }
 
     fn load(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
@@ -272,7 +272,9 @@ fn a_first_start_that_ended_before_it_had_a_log_is_repeated_without_a_peer() {
     first.handle().add_learner(NodeId(2), cluster.address(2)).wait().unwrap();
     let (_, closed) = mpsc::channel();
     let failed = Node::start(cluster.config(2), Gated(closed)).wait();
-    assert!(matches!(failed, Err(NodeError::Storage(_))), "{failed:?}");
+    let error = failed.unwrap_err();
+    assert!(matches!(error.raw(), raw::NodeError::Storage(_)), "{error:?}");
+    assert_eq!(error.kind(), NodeErrorKind::StateMachine);
     drop(first);
 
     let second = cluster.start(2);
@@ -427,7 +429,8 @@ fn a_start_without_groups_refuses_a_log_that_holds_some() {
     let cluster = Cluster::of(1);
     let id = stopped_host(&cluster);
     let error = Node::start(cluster.config(1), Counter::default()).wait().unwrap_err();
-    assert!(matches!(error, NodeError::HasGroups { members: 1, .. }), "{error}");
+    assert!(matches!(error.raw(), raw::NodeError::HasGroups { members: 1, .. }), "{error}");
+    assert_eq!(error.kind(), NodeErrorKind::Config);
     assert!(error.to_string().contains("start_with_groups"), "{error}");
 
     // Forcing the root group leaves the others as they are.
@@ -442,7 +445,8 @@ fn a_new_log_leaves_the_groups_of_another_log_alone() {
     let [log, away] = ["1/log", "1/away"].map(|name| cluster.folder.path().join(name));
     std::fs::rename(&log, &away).unwrap();
     let error = start_host(cluster.builder(1)).map(drop).unwrap_err();
-    assert!(matches!(error, NodeError::ForeignGroups { .. }), "{error}");
+    assert!(matches!(error.raw(), raw::NodeError::ForeignGroups { .. }), "{error}");
+    assert_eq!(error.kind(), NodeErrorKind::Data);
 
     std::fs::remove_dir_all(&log).unwrap();
     std::fs::rename(&away, &log).unwrap();
@@ -465,7 +469,11 @@ fn a_host_with_groups_rejects_unsuitable_settings_before_it_creates_anything() {
         (named(1).groups_directory(data.join("log/groups")), "overlap"),
     ] {
         let error = start_host(builder).map(drop).expect_err(expected);
-        assert!(matches!(&error, NodeError::Config(text) if text.contains(expected)), "{error}");
+        assert!(
+            matches!(error.raw(), raw::NodeError::Config(text) if text.contains(expected)),
+            "{error}"
+        );
+        assert_eq!(error.kind(), NodeErrorKind::Config);
         assert!(!data.exists());
     }
 }

@@ -15,7 +15,7 @@ impl StateMachine for Journal {
     type Reply = usize;
 
     const SESSION_LIMITS: SessionLimits =
-        SessionLimits { timeout: Duration::from_secs(600), ..SessionLimits::DEFAULT };
+        SessionLimits::DEFAULT.with_timeout(Duration::from_secs(600));
 
     fn apply(&mut self, line: String, _: &Context) -> usize {
         self.0.push(line);

@@ -9,7 +9,7 @@ use jangada::raw::{self, StateMachine as _};
 use jangada::replica::{Replica, SessionCommand, SessionReply};
 use jangada::{
     Context, Index, IntoReplica, LocalCluster, LogId, ProposeError, ReadLevel, ReaderKind,
-    SessionId, Snapshot, StateMachine, Term, View,
+    SessionId, Snapshot, SnapshotView, StateMachine, Term,
 };
 use serde::{Deserialize, Serialize};
 
@@ -133,9 +133,9 @@ impl StateMachine for LastIndex {
 }
 
 impl Snapshot for LastIndex {
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let bytes = self.0.to_le_bytes();
-        View::new(move |output| output.write_all(&bytes))
+        SnapshotView::new(move |output| output.write_all(&bytes))
     }
 
     fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
@@ -167,7 +167,7 @@ fn the_context_describes_the_entry_and_queries_see_the_own_type() {
 }
 
 fn entry(index: u64, command: SessionCommand<'_>) -> raw::Entry {
-    use jangada::entry::{EntryBuilder, EntryType, ProposalId};
+    use jangada_entry::{EntryBuilder, EntryType, ProposalId};
     EntryBuilder::new(command.encode(), EntryType::Command, 1, 0, ProposalId::default())
         .stamp(LogId { index: Index(index), term: Term(1) }, 0)
 }
@@ -185,7 +185,7 @@ fn apply<S: StateMachine>(
 const FILL_7: SessionCommand<'_> = SessionCommand::Plain(b"\x81\xa4Fill\x07");
 const CLEAR: SessionCommand<'_> = SessionCommand::Plain(b"\xa5Clear");
 
-fn written(view: View) -> Vec<u8> {
+fn written(view: SnapshotView) -> Vec<u8> {
     let mut bytes = Vec::new();
     view.write_to(&mut bytes).unwrap();
     bytes

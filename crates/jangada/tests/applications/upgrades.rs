@@ -1,6 +1,7 @@
 //! Rolling upgrades of an application's commands.
 
-use jangada::{NodeExit, ProposeError, SessionError, StopReason};
+use jangada::raw::{NodeError, StopReason};
+use jangada::{NodeErrorKind, NodeExit, ProposeError, SessionError};
 
 use crate::applications::machines::{Cluster, Sum, session, sum, until};
 
@@ -41,7 +42,9 @@ fn new_commands_are_rejected_until_every_member_is_upgraded() {
     let too_old = cluster.start::<Sum<1>>(1);
     let ended = too_old.stopped().wait();
     drop(too_old);
-    assert!(matches!(ended, NodeExit::Ended(StopReason::Version { .. })), "{ended}");
+    let NodeExit::Ended(error) = &ended else { panic!("{ended}") };
+    assert!(matches!(error.raw(), NodeError::Ended(StopReason::Version { .. })), "{ended}");
+    assert_eq!(error.kind(), NodeErrorKind::Version);
     assert!(ended.to_string().contains(" with command version 2, but"), "{ended}");
     assert_eq!(sum(&cluster.start::<Sum<2>>(1)), 103);
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use jangada::Index;
 use jangada::raw::{
     ApplyResult, Chunk, Entry, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
-    StateMachine, StepResult, View,
+    SnapshotView, StateMachine, StepResult,
 };
 
 /// The persisted state, which survives a crash.
@@ -242,9 +242,9 @@ impl StateMachine for Whole {
         SnapshotSupport::Whole
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let rows = self.rows.clone();
-        View::new(move |out| {
+        SnapshotView::new(move |out| {
             for row in &rows {
                 out.write_all(&(row.len() as u64).to_le_bytes())?;
                 out.write_all(row)?;

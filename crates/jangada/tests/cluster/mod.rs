@@ -11,11 +11,11 @@ use jangada::driver::{
     AppliedState, Effect, Event, Log, LogBatch, LogPurge, LogRead, LogWritten, Member, MemberStart,
     Now, Peers, RepairCommand, SavedState, SnapshotWork, StateJob, StateJobResult,
 };
-use jangada::entry::{EntryBuilder, EntryType, ProposalId};
-use jangada::net::{ConnectionClass, PeerMessage};
-use jangada::raft::{Configuration, NodeId, RoleKind};
 use jangada::raw::{FEATURE_LEVEL, Options, StartError, StepResult};
-use jangada::wal::{Identity, LastApplied, MemoryDisk, Wal};
+use jangada_entry::{EntryBuilder, EntryType, ProposalId};
+use jangada_net::{ConnectionClass, PeerMessage};
+use jangada_raft::{Configuration, NodeId, RoleKind};
+use jangada_wal::{Identity, LastApplied, MemoryDisk, Wal};
 
 use machines::{Kept, Remembers};
 
@@ -118,11 +118,11 @@ impl<M: Remembers> Cluster<M> {
         let applied_state =
             record.map(|bytes| AppliedState::decode(&bytes).expect("a sound record"));
         let applied_state = applied_state.unwrap_or_default();
-        let log_options = jangada::wal::Options {
+        let log_options = jangada_wal::Options {
             segment_bytes_min: 4096,
             segment_bytes_max: 4096,
             seed: Some(self.boots),
-            ..jangada::wal::Options::default()
+            ..jangada_wal::Options::default()
         };
         let opened = if Wal::exists(&disks.log).expect("a sound disk") {
             let configuration = match applied_state.membership.configuration() {
@@ -310,7 +310,7 @@ impl<M: Remembers> Cluster<M> {
             }
             return;
         }
-        use jangada::net::SnapshotMessage::Chunk;
+        use jangada_net::SnapshotMessage::Chunk;
         if matches!(message, PeerMessage::Snapshot(Chunk(_))) {
             *self.chunks.entry(to).or_default() += 1;
         }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use jangada::driver::{Event, Log, LogBatch, MemoryLog, ReadBatch};
-use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
-use jangada::net::PeerMessage;
-use jangada::raft::{
+use jangada_entry::{Entry, EntryBuilder, EntryType, ProposalId};
+use jangada_net::PeerMessage;
+use jangada_raft::{
     AppendOutcome, AppendResponse, HardState, HeartbeatResponse, Index, LogId, LogIdRange, Message,
     ReadRound, RecoverTo, RecoveryNonce, Term, WriteNumber,
 };

@@ -1,10 +1,9 @@
 //! Chosen histories of operators' requests.
 
-use jangada::ChangeError;
 use jangada::driver::{Event, Peers, RequestId};
-use jangada::net::{AdminError, AdminRequest, AdminResponse, ConfigurationTag, PeerMessage};
-use jangada::raft::{Index, LogId, NodeId};
-use jangada::raw::{Configuration, MemberChange, Options};
+use jangada::raw::{ChangeError, Configuration, MemberChange, Options};
+use jangada_net::{AdminError, AdminRequest, AdminResponse, ConfigurationTag, PeerMessage};
+use jangada_raft::{Index, LogId, NodeId};
 
 use crate::single_member::{
     Harness, Observed, PROCESS, SELF, THREE, TWO, append, heartbeat, matched,

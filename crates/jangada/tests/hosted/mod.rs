@@ -4,11 +4,10 @@ mod splits;
 mod world;
 
 use jangada::driver::{Event, GroupChange, GroupEvent, member_id};
-use jangada::entry::{EntryBuilder, EntryType, ProposalId, encode_configuration};
-use jangada::net::PeerMessage;
-use jangada::raft::{Configuration, HardState, Index, LogId, Message, NodeId, Term};
-use jangada::raw::MemberChange;
-use jangada::{ChangeError, StopReason};
+use jangada::raw::{ChangeError, MemberChange, StopReason};
+use jangada_entry::{EntryBuilder, EntryType, ProposalId, encode_configuration};
+use jangada_net::PeerMessage;
+use jangada_raft::{Configuration, HardState, Index, LogId, Message, NodeId, Term};
 
 use crate::cluster::machines::{Streamed, Whole};
 use world::{Disks, OLD, World, id};
@@ -69,7 +68,7 @@ fn members_without_a_leader_share_the_budget_of_held_commands() {
     let mut world = World::<Whole>::new();
     world.options.held_bytes_max = 10_000;
     // Each entry has 100 bytes.
-    let command = "c".repeat(100 - jangada::entry::HEADER_BYTES);
+    let command = "c".repeat(100 - jangada_entry::HEADER_BYTES);
     let held_bytes = |world: &mut World<Whole>, group| {
         world.create((group, 1), Disks::default());
         (0..100).for_each(|_| world.propose((group, 1), &command));
@@ -131,7 +130,7 @@ fn an_empty_recovering_learner_catches_up_and_is_promoted() {
 fn a_member_on_a_rolled_back_disk_recovers() {
     let mut world = World::<Whole>::new().with_group();
     let last = world.member((OLD, 2)).raft().last_index();
-    world.tell((OLD, 2), GroupEvent::DiskRolledBack { witness: NodeId(1) });
+    world.tell((OLD, 2), GroupEvent::DiskRolledBack { reporter: NodeId(1) });
     world.round();
     assert!(world.member((OLD, 2)).status().is_recovering);
     world.until("it has recovered", |world| !world.member((OLD, 2)).status().is_recovering);

@@ -1,11 +1,10 @@
 //! The rules of a split, as the members of both groups keep them.
 
 use bytes::Bytes;
-use jangada::ChangeError;
 use jangada::driver::{Event, GroupChange, GroupEvent, GroupId, ReadBatch, Response};
-use jangada::net::{PeerMessage, SnapshotMessage};
-use jangada::raft::Index;
-use jangada::raw::MemberChange;
+use jangada::raw::{ChangeError, MemberChange};
+use jangada_net::{PeerMessage, SnapshotMessage};
+use jangada_raft::Index;
 
 use super::world::{Disks, NEW, OLD, World, id};
 use crate::cluster::machines::{Remembers, Streamed, Whole};

@@ -9,12 +9,11 @@ use jangada::driver::{
     LogPurge, LogRead, LogWritten, Member, MemberStart, Now, Peers, RepairCommand, RepairResult,
     RequestId, Response, SavedState, SnapshotWork, StateJob, host_of, member_id,
 };
-use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId, decode_configuration};
-use jangada::net::{ConfigurationTag, PeerMessage, SnapshotMessage};
-use jangada::raft::{Configuration, HardState, Index, LogId, LogIdRange, NodeId, RoleKind};
-use jangada::raw::{FEATURE_LEVEL, MemberChange, Options, StepResult};
-use jangada::wal::MemoryDisk;
-use jangada::{ChangeError, StopReason};
+use jangada::raw::{ChangeError, FEATURE_LEVEL, MemberChange, Options, StepResult, StopReason};
+use jangada_entry::{Entry, EntryBuilder, EntryType, ProposalId, decode_configuration};
+use jangada_net::{ConfigurationTag, PeerMessage, SnapshotMessage};
+use jangada_raft::{Configuration, HardState, Index, LogId, LogIdRange, NodeId, RoleKind};
+use jangada_wal::MemoryDisk;
 
 use crate::cluster::machines::{Kept, Remembers};
 
@@ -346,7 +345,7 @@ impl<M: Remembers> World<M> {
         panic!("the member {key:?} is in a busy loop");
     }
 
-    fn step_quietly(&mut self, key: Key, received: Option<(NodeId, jangada::raft::Message)>) {
+    fn step_quietly(&mut self, key: Key, received: Option<(NodeId, jangada_raft::Message)>) {
         let (now, mut sent) = (self.now(), Vec::new());
         let member = self.running.get_mut(&key).expect("it runs").member_mut();
         let result =

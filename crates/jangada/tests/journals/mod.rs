@@ -5,8 +5,8 @@
 use std::net::TcpListener;
 use std::path::Path;
 
-use jangada::raw::{ApplyResult, Config, Entry, Node, StateMachine};
-use jangada::{NodeError, NodeId, ProposeError};
+use jangada::raw::{ApplyResult, Config, Entry, Node, NodeError, StateMachine};
+use jangada::{NodeId, ProposeError};
 
 #[derive(Default)]
 pub(crate) struct Journal(Vec<Vec<u8>>);

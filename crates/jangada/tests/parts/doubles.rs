@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use jangada::raw::{
-    Bytes, ConnectionClass, Inbox, LogStore, LogWrite, Peer, PeerTransport, QueueFull,
+use jangada::backend::{
+    ConnectionClass, Inbox, LogStore, LogWrite, Peer, PeerTransport, QueueFull,
 };
+use jangada::raw::Bytes;
 
 #[derive(Clone, Default)]
 pub(super) struct Store(Arc<Mutex<Contents>>);
@@ -86,7 +87,7 @@ impl Network {
 
 impl Wires {
     fn deliver(&self, address: &str, message: Bytes) {
-        use jangada::raw::DeliverError::{Full, Stopped};
+        use jangada::backend::DeliverError::{Full, Stopped};
         let Some(inbox) = self.inboxes.get(address) else { return };
         let delivered = inbox.try_deliver(message);
         assert!(matches!(delivered, Ok(()) | Err(Full | Stopped)), "{delivered:?}");

@@ -1,7 +1,7 @@
 //! Hosts with groups on a custom log or transport.
 
-use jangada::raw::{Config, Groups, Node};
-use jangada::{NodeError, NodeId};
+use jangada::NodeId;
+use jangada::raw::{Config, Groups, Node, NodeError};
 
 use super::{Cluster, Numbers, eventually};
 

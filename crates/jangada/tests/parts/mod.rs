@@ -11,12 +11,11 @@ use std::io::Read;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use jangada::raft::RoleKind;
 use jangada::raw::{
-    ApplyResult, Config, Entry, InitialClusterState, MemberChange, Node, Options, SnapshotError,
-    SnapshotSupport, StartError, StateMachine, View,
+    ApplyResult, Config, Entry, InitialClusterState, MemberChange, Node, NodeError, Options,
+    SnapshotError, SnapshotSupport, SnapshotView, StartError, StateMachine, StopReason,
 };
-use jangada::{NodeError, NodeExit, NodeId, ProposeError, StopReason};
+use jangada::{NodeExit, NodeId, ProposeError, RaftRole};
 use jangada_tls::{Authorities, PeerSecurity};
 
 use crate::journals::{self, Journal, propose};
@@ -41,9 +40,9 @@ impl StateMachine for Numbers {
         SnapshotSupport::Whole
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let numbers = self.0.clone();
-        View::new(move |out| {
+        SnapshotView::new(move |out| {
             numbers.iter().try_for_each(|number| out.write_all(&number.to_le_bytes()))
         })
     }
@@ -214,7 +213,8 @@ fn a_member_whose_store_has_lost_everything_is_rejected() {
     std::fs::remove_dir_all(cluster.folder.path().join("3")).unwrap();
     let wiped = cluster.start(3);
     eventually("the wiped member stops", || wiped.handle().is_stopped().then_some(()));
-    assert!(matches!(wiped.stopped().wait(), NodeExit::Ended(StopReason::Wiped { .. })));
+    let NodeExit::Ended(error) = wiped.stopped().wait() else { panic!("it goes on") };
+    assert!(matches!(error.raw(), NodeError::Ended(StopReason::Wiped { .. })), "{error}");
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn metrics_follow_the_member_and_have_the_prometheus_text_format() {
     let metrics = eventually("a leader with a peer", || {
         propose(&nodes[0], &[0; 1000]);
         let mut all = nodes.iter().map(Node::metrics);
-        all.find(|metrics| metrics.role == RoleKind::Leader && !metrics.peers.is_empty())
+        all.find(|metrics| metrics.role == RaftRole::Leader && !metrics.peers.is_empty())
     });
     assert!(metrics.log_writes.bytes > 1000 && metrics.applied_index.0 > 1, "{metrics:?}");
     let text = metrics.to_prometheus();

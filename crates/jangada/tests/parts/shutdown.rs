@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use jangada::raft::Index;
 use jangada::raw::{ApplyResult, Entry, Node, Placement, StateMachine};
+use jangada_raft::Index;
 
 use super::{Cluster, eventually};
 use crate::journals::propose;

@@ -11,17 +11,17 @@ use jangada::driver::{
     Event, Log, LogBatch, LogPurge, LogRead, LogWritten, Member, MemberStart, MemoryLog, Now,
     Peers, RecoveryReport, RepairCommand, SnapshotWork, StateJob,
 };
-use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
-use jangada::net::{PeerMessage, Pong};
-use jangada::raft::{
+use jangada::raw::{
+    ApplyResult, ChangeError, FEATURE_LEVEL, LeaderCall, LeaderCallError, Options, Quarantine,
+    SnapshotSupport, StateMachine, StopReason,
+};
+use jangada::{ProposeError, ReadError, TransferError};
+use jangada_entry::{Entry, EntryBuilder, EntryType, ProposalId};
+use jangada_net::{PeerMessage, Pong};
+use jangada_raft::{
     AppendOutcome, AppendRequest, AppendResponse, Configuration, HardState, Heartbeat, Index,
     LogId, LogIdRange, Message, NodeId, PreVoteResponse, ReadRound, RoleKind, Term, VoteResponse,
 };
-use jangada::raw::{
-    ApplyResult, FEATURE_LEVEL, LeaderCall, LeaderCallError, Options, Quarantine, SnapshotSupport,
-    StateMachine,
-};
-use jangada::{ChangeError, ProposeError, ReadError, StopReason, TransferError};
 
 pub(crate) const SELF: NodeId = NodeId(1);
 pub(crate) const TWO: NodeId = NodeId(2);

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jangada::raw::{
-    ApplyResult, Entry, Handle, Node, Options, SnapshotError, SnapshotSupport, StateMachine, View,
+    ApplyResult, Entry, Handle, Node, Options, SnapshotError, SnapshotSupport, SnapshotView,
+    StateMachine,
 };
 use jangada::{Index, NodeId};
 use tempfile::TempDir;
@@ -87,10 +88,10 @@ impl StateMachine for Counter {
         SnapshotSupport::Whole
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         self.gate.pass("view");
         let (count, gate) = (self.count(), self.gate.clone());
-        View::new(move |out| {
+        SnapshotView::new(move |out| {
             gate.pass("write");
             out.write_all(&count.to_le_bytes())
         })

@@ -1,6 +1,6 @@
 //! Snapshots for a member that needs purged entries.
 
-use jangada::raft::Index;
+use jangada_raft::Index;
 
 use super::cluster::Cluster;
 use super::cluster::machines::Remembers;

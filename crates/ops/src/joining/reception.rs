@@ -18,8 +18,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use jangada::NodeId;
-use jangada::net::{MemberList, host_port};
 use jangada::raw::{Handle, StateMachine};
+use jangada_net::{MemberList, host_port};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -379,7 +379,7 @@ impl Reception {
     }
 }
 
-impl jangada::net::visit::Reception for Reception {
+impl jangada_net::visit::Reception for Reception {
     fn declares(&self, address: &str) -> bool {
         let state = self.state();
         let mut urls = state.declaration.0.iter().flat_map(|server| &server.peer_urls);

@@ -6,8 +6,9 @@
 //!
 //! Both servers and the simulator only carry these decisions out.
 
-use jangada::wal::{Disk, OpenError, Wal, is_unused};
-use jangada::{Index, NodeError, StartError, StopReason};
+use jangada::Index;
+use jangada::raw::{NodeError, StartError, StopReason};
+use jangada_wal::{Disk, OpenError, Wal, is_unused};
 
 use super::{EventKind, Introduction, Joiner, Occupant, Rival, Site, Verdict};
 use crate::application::Application;

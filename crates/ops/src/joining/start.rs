@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use jangada::NodeId;
 use jangada::identity::StateRecord;
-use jangada::net::MemberList;
-use jangada::net::handshake::PublicKey;
 use jangada::raw::{InitialClusterState, MemberAddress};
-use jangada::wal::Disk;
+use jangada_net::MemberList;
+use jangada_net::handshake::PublicKey;
+use jangada_wal::Disk;
 
 use crate::application::Application;
 use crate::cluster::Cluster;

@@ -4,8 +4,8 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::net::is_secured;
-use jangada::net::visit::{Credentials, Visits};
+use jangada_net::is_secured;
+use jangada_net::visit::{Credentials, Visits};
 
 use super::{Declared, Joiner, Site};
 

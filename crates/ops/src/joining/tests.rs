@@ -105,8 +105,8 @@ fn a_new_member_that_knows_no_members_yet_compares_only_lengths() {
 #[test]
 fn a_member_does_not_start_if_its_admission_cannot_be_saved() {
     use jangada::identity::{LogStatus, StateRecord};
-    use jangada::net::{MemberInfo, MemberList};
-    use jangada::wal::FileDisk;
+    use jangada_net::{MemberInfo, MemberList};
+    use jangada_wal::FileDisk;
 
     let id = jangada::NodeId(2);
     let members = vec![MemberInfo { id, is_voter: false, addresses: vec!["m2:1".to_owned()] }];

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use jangada::net::ConfigurationTag;
-use jangada::raft::{Configuration, MemberChange};
-use jangada::{ChangeError, NodeId};
+use jangada::NodeId;
+use jangada::raw::ChangeError;
+use jangada_net::ConfigurationTag;
+use jangada_raft::{Configuration, MemberChange};
 
 use super::{Inner, LocalMember, LocalMemberOptions};
 use crate::application::Application;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use jangada::entry::EntryBuilder;
 use jangada::raw::{ApplyResult, Entry, Handle, LocalCluster, Options, StateMachine};
+use jangada_entry::EntryBuilder;
 
 use crate::application::{Application, Published, Usage};
 use crate::cluster::{Cluster, Startup};

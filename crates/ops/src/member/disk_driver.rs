@@ -6,8 +6,8 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use jangada::NodeId;
-use jangada::raft::RoleKind;
 use jangada::raw::LeaderCaller;
+use jangada_raft::RoleKind;
 
 use super::disks::{DiskObservation, DiskReport, DiskResponse, Disks, Shortage, TAG_DISK};
 use super::{LocalMember, lock};

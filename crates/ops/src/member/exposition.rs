@@ -117,7 +117,7 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
         let silent = self.inner.silent.lock().expect("nothing panics under the lock").clone();
         peers.iter_mut().for_each(|stats| stats.up &= !silent.contains(&stats.peer));
         let peers: Vec<_> = peers.iter().map(|stats| (format!("{}", stats.peer), stats)).collect();
-        type Figure = fn(&jangada::net::PeerStats) -> u64;
+        type Figure = fn(&jangada_net::PeerStats) -> u64;
         let by_pair: [(&str, &str, Kind, Figure); 3] = [
             ("etcd_network_known_peers", "The current number of known peers.", Kind::Gauge, |_| 1),
             (

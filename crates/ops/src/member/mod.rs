@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use jangada::raft::RoleKind;
 use jangada::raw::{Handle, LeaderCallError, NodeMetrics, StateMachine};
 use jangada::{NodeId, ProposeError, ReadError, TransferError};
 use jangada_listen::{Pause, ShutdownSignal};
+use jangada_raft::RoleKind;
 
 use crate::application::Application;
 use crate::cluster::{Cluster, Startup, Status};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jangada::NodeId;
-use jangada::raft::RoleKind;
 use jangada::raw::LeaderCaller;
+use jangada_raft::RoleKind;
 
 use super::clock::{self, TAG_TIME};
 use super::disk_driver::DiskDriver;

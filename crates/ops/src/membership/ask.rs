@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jangada::raft::{CatchUp, Configuration, MemberChange, NodeId};
+use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
 
 use super::{Change, NewRole};
 use crate::application::Published;

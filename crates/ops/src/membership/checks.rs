@@ -1,6 +1,6 @@
 //! Checks of membership changes: etcd's `--strict-reconfig-check`, and those that always apply.
 
-use jangada::raft::{CatchUp, Configuration, MemberChange, NodeId};
+use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
 
 use super::{Change, Connectivity, NewRole};
 use crate::Url;

@@ -12,7 +12,7 @@ mod slow_disk;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use jangada::net::Security;
+use jangada_net::Security;
 use tokio::task::{JoinHandle, spawn_local};
 
 use crate::application::Application;

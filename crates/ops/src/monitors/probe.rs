@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::net::{Security, round_trip};
+use jangada_net::{Security, round_trip};
 
 use crate::Metrics;
 use crate::application::Application;

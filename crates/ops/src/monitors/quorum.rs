@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jangada::NodeId;
-use jangada::raft::Configuration;
+use jangada_raft::Configuration;
 
 /// How long a condition must last before it is logged: longer than a member's restart.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);

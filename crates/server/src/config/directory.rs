@@ -18,8 +18,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use jangada::wal::{FileDisk, OpenError};
 use jangada_store::STORE_FILE;
+use jangada_wal::{FileDisk, OpenError};
 
 use super::Config;
 use super::error::ConfigError;

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket}
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 
-use jangada::net::PeerListener;
+use jangada_net::PeerListener;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::Config;

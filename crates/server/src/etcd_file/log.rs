@@ -8,8 +8,8 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use jangada::raft::NodeId;
 use jangada::raw::MemberAddress;
+use jangada_raft::NodeId;
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use bytes::{Bytes, BytesMut};
-use jangada::entry::EntryBuilder;
+use jangada_entry::EntryBuilder;
 use jangada_etcd::etcd_file::{StoreState, test_restore};
 use jangada_kv::{COMMAND_VERSION, Command};
 use jangada_ops::TokioRuntime;

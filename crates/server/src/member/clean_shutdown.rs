@@ -11,8 +11,8 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use jangada::raft::{Index, LogId};
 use jangada_ops::Startup;
+use jangada_raft::{Index, LogId};
 
 /// The file in the member's folder. It contains the applied index and its term, as text.
 const NAME: &str = "clean-shutdown";
@@ -82,7 +82,7 @@ impl CleanShutdown {
 
 #[cfg(test)]
 mod tests {
-    use jangada::raft::Term;
+    use jangada_raft::Term;
 
     use super::*;
 

@@ -11,8 +11,8 @@ use std::io;
 
 use bytes::BytesMut;
 use jangada::identity::{StateRecord, is_disk_full};
-use jangada::wal::FileDisk;
 use jangada_kv::Command;
+use jangada_wal::FileDisk;
 
 use crate::config::Config;
 

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use jangada::net::{
+use jangada::raw::{InitialClusterState, MemberAddress};
+use jangada_net::{
     MemberInfo, MemberList, MemberListError, Presence, Security, fetch_member_list, presence,
 };
-use jangada::raw::{InitialClusterState, MemberAddress};
-use jangada::wal::Identity;
 use jangada_ops::joining::Start;
+use jangada_wal::Identity;
 
 use super::{RunError, start, texts};
 use crate::config::cluster::{remove_equivalent, same_addresses};
@@ -209,7 +209,7 @@ fn match_member_list(config: &Config, member_list: MemberList) -> Result<Start, 
 #[cfg(test)]
 mod tests {
     use jangada::NodeId;
-    use jangada::net::handshake::PublicKey;
+    use jangada_net::handshake::PublicKey;
 
     use super::*;
     use crate::config::Invocation;

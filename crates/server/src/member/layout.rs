@@ -3,8 +3,8 @@
 
 use std::path::PathBuf;
 
-use jangada::wal::{FileDisk, Wal};
 use jangada_kv::VALUES_FOLDER;
+use jangada_wal::{FileDisk, Wal};
 
 use super::RunError;
 use crate::config::{Config, ConfigError, default_wal_dir, real};
@@ -59,12 +59,12 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
 ///
 /// Does nothing if the log holds a term, a vote or an entry. Folders with other files stay.
 pub(super) fn remove_unused_files(config: &Config, log: &FileDisk) -> Result<(), RunError> {
-    if !jangada::wal::is_unused(log)? {
+    if !jangada_wal::is_unused(log)? {
         return Ok(());
     }
     // The store holds only what the log has held.
     std::fs::remove_file(config.store_file())?;
-    jangada::wal::remove_unused(log)?;
+    jangada_wal::remove_unused(log)?;
     let inner_log = default_wal_dir(&config.data_dir);
     let folders = [config.store_dir().join(VALUES_FOLDER), config.store_dir()];
     folders.iter().try_for_each(std::fs::remove_dir)?;

@@ -4,12 +4,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use jangada::wal::FileDisk;
 use jangada_kv::{
     EngineError, EngineThread, Options, Replacement, ReplacementFile, StorageBackend, WriteHandle,
 };
 use jangada_ops::broken;
 use jangada_store::{KvMachine, Metrics, STORE_FILE};
+use jangada_wal::FileDisk;
 
 /// Logs an error if the store's file is missing or empty. Call it only for a member with a log,
 /// whose first start created the store before the log.

@@ -31,23 +31,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jangada::identity::{LogStatus, StateRecord};
-use jangada::net::{MemberList, PeerListener, Security, TransportLimits};
-use jangada::raft::NodeId;
-use jangada::raw::{Options, StartError};
-use jangada::wal::{FileDisk, Identity, OpenError};
-use jangada::{NodeError, StopReason};
+use jangada::raw::{NodeError, Options, StartError, StopReason};
 use jangada_etcd::errors::ApiError;
 use jangada_etcd::settings::Versions;
 use jangada_etcd::{ApiService, Settings};
 use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
+use jangada_net::{MemberList, PeerListener, Security, TransportLimits};
 use jangada_ops::audit::AuditLog;
 use jangada_ops::joining::{ExitCause, IfRemoved, Joiner, NextStep, Rival, Start, Verdict};
 use jangada_ops::traces::Tracer;
 use jangada_ops::{LocalMemberOptions, Metrics, Startup, TokioRuntime, broken, names};
+use jangada_raft::NodeId;
 use jangada_store::{
     BeforeChange, IndexLimits, KvMachine, KvMember, LocalStore, LocalStoreOptions, Reporting,
 };
+use jangada_wal::{FileDisk, Identity, OpenError};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
@@ -238,7 +237,7 @@ fn run_member(
     let peer_security = security::of_peers(&config)?;
     let owner = existing
         .as_ref()
-        .map(|directories| jangada::wal::owner(&directories.log))
+        .map(|directories| jangada_wal::owner(&directories.log))
         .transpose()?
         .flatten();
     let (mut start, member_list) =
@@ -511,7 +510,7 @@ fn node_config(
             trailing_bytes_max: config.snapshot_catchup_bytes,
             ..Options::within(config.memory_limit)
         },
-        log_options: jangada::wal::Options::default(),
+        log_options: jangada_wal::Options::default(),
         transport_limits: TransportLimits::default(),
         groups_directory: None,
         event_threads: 1,

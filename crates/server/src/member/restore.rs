@@ -15,11 +15,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use jangada::driver::AppliedState;
-use jangada::raft::{Configuration, HardState, Index, LogId, Term};
 use jangada::raw::Membership;
-use jangada::wal::{Identity, LogReset, Options, Wal};
 use jangada_kv::{Import, ImportMetadata, Imported, REVISION_MAX};
 use jangada_ops::joining::Start;
+use jangada_raft::{Configuration, HardState, Index, LogId, Term};
+use jangada_wal::{Identity, LogReset, Options, Wal};
 
 use super::{CleanShutdown, start};
 use crate::config::{ClusterId, Config, Directories, RESTORING, real};

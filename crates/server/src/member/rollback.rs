@@ -16,9 +16,9 @@ use std::path::{Path, PathBuf};
 
 use jangada::driver::AppliedState;
 use jangada::identity::Boots;
-use jangada::raft::{Configuration, Index};
-use jangada::wal::{FileDisk, LastApplied, LogSummary, OpenError, Overlay};
 use jangada_kv::{EngineError, Options, VALUES_FOLDER};
+use jangada_raft::{Configuration, Index};
+use jangada_wal::{FileDisk, LastApplied, LogSummary, OpenError, Overlay};
 
 use super::{CleanShutdown, RunError, machine, open_record};
 use crate::config::{Config, ConfigError};
@@ -92,7 +92,7 @@ fn resolve_overlay(
     if !overlay.has_one_owner(log).map_err(corrupt_log)? {
         return Err(Refusal::Unsure("that copy may be of another member or cluster"));
     }
-    let own = jangada::wal::owner(log)?.map(|identity| identity.member);
+    let own = jangada_wal::owner(log)?.map(|identity| identity.member);
     let is_alone = |configuration: &Configuration| {
         let mut members = configuration
             .voters
@@ -180,7 +180,7 @@ fn summarise_store(
         opened => opened?,
     };
     let state = store.recovered().map(|record| AppliedState::decode(&record)).transpose();
-    let state = state.map_err(jangada::NodeError::from)?.unwrap_or_default();
+    let state = state.map_err(jangada::raw::NodeError::from)?.unwrap_or_default();
     let configuration = state.membership.configuration().clone();
     let last_applied = LastApplied { applied: state.applied, configuration };
     let segments = store.reader().read().segment_names();
@@ -198,7 +198,7 @@ fn keep_newer_log(config: &Config, log: &FileDisk, options: Options) -> Result<(
     );
     // The ordinary start sets a corrupt store aside.
     let Ok(store) = summarise_store(config, options)? else { return Ok(()) };
-    let opened = jangada::wal::configuration_at(log, &store.last_applied);
+    let opened = jangada_wal::configuration_at(log, &store.last_applied);
     if let Err(OpenError::Missing { .. }) = opened {
         let aside = jangada_kv::rename_corrupt_file(&config.store_file())?;
         tracing::warn!(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use jangada::net::Security;
+use jangada_net::Security;
 use jangada_tls::{
     Acceptor, AcceptorSettings, Dialer, DialerSettings, Handshakes, KeyPair, PeerSecurity,
     TlsError, Trust, self_signed,

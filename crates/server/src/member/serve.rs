@@ -15,12 +15,11 @@ use std::task::Waker;
 use std::time::Duration;
 
 use jangada::identity::StateRecord;
-use jangada::net::Security as PeerSecurity;
 use jangada::raw::Handle;
-use jangada::wal::FileDisk;
 use jangada_etcd::ApiService;
 use jangada_kv::{Command, EngineThread};
 use jangada_listen::{Security, Server};
+use jangada_net::Security as PeerSecurity;
 use jangada_ops::backup::Repository;
 use jangada_ops::joining::{Joiner, forget_joined_members, reconciler};
 use jangada_ops::{
@@ -29,6 +28,7 @@ use jangada_ops::{
 };
 use jangada_store::{KvMachine, KvMember, Lessor, LessorDriver, Store};
 use jangada_tls::Handshakes;
+use jangada_wal::FileDisk;
 use tokio::runtime::Handle as Runtime;
 use tokio::task::{JoinHandle, spawn_local};
 
@@ -281,7 +281,7 @@ pub(super) fn security_of(
 /// Transfers leadership to spare clients an election. It waits for at most an election timeout.
 async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Duration) {
     let soft_state = handle.status().soft_state;
-    if soft_state.role != jangada::raft::RoleKind::Leader {
+    if soft_state.role != jangada_raft::RoleKind::Leader {
         // Its priority must not make it the leader while its clients finish.
         return handle.prepare_to_stop();
     }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use jangada::raft::{Configuration, LogId, NodeId};
 use jangada::raw::{InitialClusterState, MemberAddress};
-use jangada::wal::{FileDisk, Identity, LastApplied, Options, Wal};
 use jangada_kv::ReadHandle;
 use jangada_ops::joining::Start;
+use jangada_raft::{Configuration, LogId, NodeId};
+use jangada_wal::{FileDisk, Identity, LastApplied, Options, Wal};
 
 use super::{RunError, texts};
 use crate::config::{
@@ -27,7 +27,7 @@ fn has_log(config: &Config) -> Result<bool, RunError> {
         problem: format!("{error}; check its owner"),
     };
     let disk = FileDisk::read_only(&config.wal_dir).map_err(unusable)?;
-    Ok(Wal::exists(&disk)? && !(config.names_cluster && jangada::wal::is_unused(&disk)?))
+    Ok(Wal::exists(&disk)? && !(config.names_cluster && jangada_wal::is_unused(&disk)?))
 }
 
 /// Whether other voters could replace this member's store. The log's newest configuration decides,
@@ -100,7 +100,7 @@ pub(super) fn check_restore(
         return Ok(());
     }
     let incarnation = |path: &Path| {
-        let owner = jangada::wal::owner(&FileDisk::read_only(path).ok()?);
+        let owner = jangada_wal::owner(&FileDisk::read_only(path).ok()?);
         owner.ok()?.map(|identity| identity.incarnation)
     };
     let is_alone =

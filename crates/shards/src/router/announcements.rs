@@ -7,7 +7,7 @@
 
 use futures_util::future::join_all;
 use jangada::NodeId;
-use jangada::raft::{ADDRESS_BYTES_MAX, MEMBERS_MAX};
+use jangada_raft::{ADDRESS_BYTES_MAX, MEMBERS_MAX};
 
 use super::{Router, has_leader};
 use crate::error::Error;

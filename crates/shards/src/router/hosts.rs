@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use jangada::driver::HOST_ID_MAX;
-use jangada::net::is_secured;
 use jangada::raw::MemberGoal;
 use jangada::{MemberError, NodeId};
+use jangada_net::is_secured;
 
 use super::{Router, has_leader};
 use crate::balancer::place_votes;

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use jangada::driver::HOST_ID_MAX;
-use jangada::{GroupId, GroupStatus, Index, NodeId, ReadLevel, RoleKind};
+use jangada::{GroupId, GroupStatus, Index, NodeId, ReadLevel};
+use jangada_raft::RoleKind;
 
 use super::{OWN_STATE, Router, failed, has_leader};
 use crate::adoption::adopt;

@@ -10,11 +10,11 @@ use std::task::{Poll, Waker, ready};
 
 use bytes::Bytes;
 use jangada::Index;
-use jangada::entry::EntryType;
 use jangada::raw::{
     ApplyResult, Entry, Placement, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
-    StateMachine, View,
+    SnapshotView, StateMachine,
 };
+use jangada_entry::EntryType;
 use jangada_kv::{
     Command, CommittedCommand, LeaseCommand, PrefetchPlan, ReadHandle, Reply, RequestOp,
     StandbyCommand, TxnRequest, WriteHandle,
@@ -204,7 +204,7 @@ impl StateMachine for KvMachine {
         if self.machine.has_engine() { SnapshotSupport::Streamed } else { SnapshotSupport::Whole }
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         snapshots::view(&self.machine)
     }
 

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use jangada::Index;
-use jangada::raw::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult, View};
+use jangada::raw::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, SnapshotView, StepResult};
 use jangada_kv::{
     CHUNK_BYTES, EngineError, Restoration, RestoreError, RestoreState, SnapshotStream, WriteHandle,
 };
@@ -29,10 +29,10 @@ pub(super) fn read(
 
 /// A view of a store without a storage engine, which writes length-prefixed chunks. Taking the view
 /// copies only references to the rows.
-pub(super) fn view(machine: &WriteHandle) -> View {
+pub(super) fn view(machine: &WriteHandle) -> SnapshotView {
     let invariant = "a store in memory is always readable";
     let stream = machine.snapshot(&[]).expect(invariant);
-    View::new(move |out| {
+    SnapshotView::new(move |out| {
         let Some(mut stream) = stream else { return Ok(()) };
         while let Some(chunk) = stream.next_chunk(CHUNK_BYTES).expect(invariant) {
             let length = u32::try_from(chunk.len()).expect("a chunk is bounded");

@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use jangada::wal::{FileDisk, Wal};
 use jangada_kv::VALUES_FOLDER;
+use jangada_wal::{FileDisk, Wal};
 
 use crate::local_store::KvMember;
 use crate::machine::STORE_FILE;

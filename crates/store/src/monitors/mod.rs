@@ -6,7 +6,7 @@ mod scrub;
 mod space;
 mod value_cache;
 
-use jangada::wal::FileDisk;
+use jangada_wal::FileDisk;
 use tokio::task::{JoinHandle, spawn_local};
 
 use crate::local_store::KvMember;

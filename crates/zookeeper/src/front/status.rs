@@ -2,9 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
-use jangada::raft::RoleKind;
 use jangada_ops::prometheus::{Expose, Exposition, Kind, expose_limits};
 use jangada_ops::{Runtime, TokioRuntime};
+use jangada_raft::RoleKind;
 use serde_json::{Value, json};
 
 use crate::member::Context;

@@ -196,7 +196,7 @@ fn an_imported_session_outlasts_its_timeout_but_not_for_ever() {
     let timeout_s = u64::from(timeout_ms.unsigned_abs()) / 1000;
     crate::service::Shared::new(Default::default(), 0).with(|service| {
         for (index, command) in (1..).zip(first.commands(1, &Default::default(), Origin::Empty)) {
-            let payload = &command[jangada::entry::EntryBuilder::buffer(0).len()..];
+            let payload = &command[jangada_entry::EntryBuilder::buffer(0).len()..];
             service.apply(payload, index, 0).expect("it is valid");
         }
         let expiries = [0, timeout_s + 29, timeout_s + 31]

@@ -14,8 +14,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use jangada::wal::{FileDisk, Wal};
 use jangada_ops::joining::{Admission, holds_data};
+use jangada_wal::{FileDisk, Wal};
 use serde::{Deserialize, Serialize};
 
 use super::RunError;

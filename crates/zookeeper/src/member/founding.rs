@@ -23,7 +23,7 @@ use std::io;
 
 use futures_util::future::join_all;
 use jangada::NodeId;
-use jangada::net::{MemberInfo, MemberList};
+use jangada_net::{MemberInfo, MemberList};
 use jangada_ops::Runtime;
 use jangada_ops::joining::{Admission, Census, Declared, Newcomer, Site, Source};
 use serde::{Deserialize, Serialize};

@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use jangada::NodeId;
-use jangada::net::ConfigurationTag;
 use jangada::raw::{CatchUp, Configuration, MemberChange, Status};
+use jangada_net::ConfigurationTag;
 use jangada_ops::joining::{Declared, Introduction, Occupant, Site};
 use jangada_ops::membership::{Connection, Member};
 use jangada_ops::{Application, Cluster, LocalMember, Runtime};

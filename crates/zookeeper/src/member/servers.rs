@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use jangada::net::MemberList;
-use jangada::net::visit::Credentials;
 use jangada::raw::InitialClusterState;
+use jangada_net::MemberList;
+use jangada_net::visit::Credentials;
 use jangada_ops::audit::AuditLog;
 use jangada_ops::joining::{
     ClientProbe, Declaration, Declared, Founders, Introduction, Joiner, Journal, Policy, Reception,

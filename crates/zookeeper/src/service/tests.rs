@@ -9,7 +9,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use jangada::entry::HEADER_BYTES;
+use jangada_entry::HEADER_BYTES;
 use jangada_listen::{Limiter, Limits};
 
 use super::*;

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use bytes::{BufMut, BytesMut};
-use jangada::entry::EntryBuilder;
+use jangada_entry::EntryBuilder;
 
 use super::Origin;
 use crate::acl::Caller;

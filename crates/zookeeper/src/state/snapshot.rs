@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::BufMut;
-use jangada::raw::View;
+use jangada::raw::SnapshotView;
 
 use super::{Origin, Phase, Session, State};
 use crate::tree::image;
@@ -18,11 +18,11 @@ const VERSION: i32 = 2;
 impl State {
     /// Captures the present state, so that another thread can write it out. The sessions are
     /// copied, but the tree is shared.
-    pub(crate) fn view(&self) -> View {
+    pub(crate) fn view(&self) -> SnapshotView {
         let mut header = Vec::new();
         let image = self.image();
         put_frame(&mut header, |out| self.put_header(out));
-        View::new(move |out| {
+        SnapshotView::new(move |out| {
             out.write_all(&header)?;
             image.write(out)
         })

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use jangada::{Batch, DurableStateMachine, DurableView, Replicated, StorageError};
+use jangada::{CommandBatch, DurableStateMachine, DurableView, Replicated, StorageError};
 use jangada_sim::{Choices, Simulation};
 use jangada_sqlite::database::Database;
 use jangada_sqlite::sql::{self, Command};
@@ -51,7 +51,7 @@ impl Replicated for Unguarded {
 }
 
 impl DurableStateMachine for Unguarded {
-    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError> {
+    fn apply(&mut self, batch: CommandBatch<'_, Self>) -> Result<(), StorageError> {
         let transaction = self.0.transaction()?;
         let records = batch.apply(|sql, _| Ok(transaction.execute(&sql, [])?))?;
         sql::store_records(&transaction, records)?;

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use jangada::raw::{self, ApplyResult, Entry, SnapshotError, SnapshotSupport};
-use jangada::{GroupError, GroupId, GroupState, NodeId, Placement, View};
+use jangada::{GroupError, GroupId, GroupState, NodeId, Placement, SnapshotView};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::task::JoinSet;
@@ -97,9 +97,9 @@ impl raw::StateMachine for Counter {
         SnapshotSupport::Whole
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let count = self.count;
-        View::new(move |out| out.write_all(&count.to_le_bytes()))
+        SnapshotView::new(move |out| out.write_all(&count.to_le_bytes()))
     }
 
     fn load(&mut self, input: &mut dyn io::Read) -> Result<(), SnapshotError> {

@@ -161,7 +161,7 @@ pub(crate) fn log_size(
         }
     };
     let appended = sum(&replies, |reply| reply.appended_bytes);
-    let limit = jangada::wal::Options::default().log_bytes_max;
+    let limit = jangada_wal::Options::default().log_bytes_max;
     Ok(vec![
         ("appended to a log, MiB", appended / replies.len() as f64 / MIB),
         ("largest log with its spare files, MiB", peak_bytes as f64 / MIB),

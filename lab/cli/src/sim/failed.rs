@@ -227,7 +227,7 @@ fn progress_bar(runs_max: u32) -> ProgressBar {
 mod tests {
     use super::*;
     use crate::arguments::{Command, parse};
-    use jangada::{Context, Snapshot, StateMachine, View};
+    use jangada::{Context, Snapshot, SnapshotView, StateMachine};
     use jangada_sim::{Simulation, SweepOptions, sweep};
 
     #[derive(Debug)]
@@ -241,8 +241,8 @@ mod tests {
     }
 
     impl Snapshot for Nothing {
-        fn view(&self) -> View {
-            View::new(|_| Ok(()))
+        fn view(&self) -> SnapshotView {
+            SnapshotView::new(|_| Ok(()))
         }
 
         fn load(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {

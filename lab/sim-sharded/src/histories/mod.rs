@@ -1,4 +1,5 @@
-//! Scripted runs. Most of them repeat a failure that another system with many groups has had.
+//! **Unstable.** Scripted runs. Most of them repeat a failure that another system with many groups
+//! has had.
 //!
 //! Random runs meet these orders of events too, but only now and then. A script brings one about
 //! every time, checks what it is about, and then ends like any run: the cluster must come to rest,

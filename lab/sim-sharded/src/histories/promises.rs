@@ -4,7 +4,7 @@ use std::io::Cursor;
 
 use futures_util::FutureExt;
 use jangada::driver::Job;
-use jangada::{GroupError, GroupId, GroupState, HostProblem, NodeId, SessionError, Trouble};
+use jangada::{GroupError, GroupId, GroupState, HostProblem, MemberProblem, NodeId, SessionError};
 use jangada_raft::Raft;
 use jangada_shards::driver::RangeCommand;
 use jangada_shards::{Client, Span};
@@ -134,7 +134,8 @@ pub fn blocked_leader_is_visible_and_can_be_moved_away() -> Result<(), String> {
             |world: &World, host| world.servers[host].process.as_ref()?.groups.status(range).ok();
         world.run_until("the trouble shows", &|world| {
             status(world, A).is_some_and(|own| own.state == GroupState::Blocked)
-                && status(world, C).is_some_and(|other| other.troubles == [(A, Trouble::Blocked)])
+                && status(world, C)
+                    .is_some_and(|other| other.problems == [(A, MemberProblem::Blocked)])
         })?;
         let is_moved = world.complete(B, moved)?.is_ok();
         world.expect(is_moved, "a group moves away from a blocked leader")

@@ -15,13 +15,12 @@ use crate::application::Application;
 use crate::disk::DiskHandle;
 
 /// Few sessions with a short timeout, so that runs of a few seconds cover every way a session ends.
-pub const LIMITS: SessionLimits = SessionLimits {
-    sessions_max: 5,
-    in_flight_max: 4,
-    session_bytes_max: 1 << 10,
-    table_bytes_max: 16 << 10,
-    timeout: Duration::from_secs(2),
-};
+pub const LIMITS: SessionLimits = SessionLimits::DEFAULT
+    .with_sessions_max(5)
+    .with_in_flight_max(4)
+    .with_session_bytes_max(1 << 10)
+    .with_table_bytes_max(16 << 10)
+    .with_timeout(Duration::from_secs(2));
 
 /// Members save their state and purge their logs often enough for runs of a few seconds.
 #[must_use]

@@ -1,6 +1,7 @@
-//! The replicated state machine of a simulation. An [`Application`] runs any state machine of the
-//! byte layer, and [`tally`] is the smallest example. [`Simulation`](crate::Simulation) takes a
-//! typed one. The server's store is in the package `jangada-sim-etcd`.
+//! **Unstable.** The replicated state machine of a simulation. An [`Application`] runs any state
+//! machine of the byte layer, and [`tally`] is the smallest example.
+//! [`Simulation`](crate::Simulation) takes a typed one. The server's store is in the package
+//! `jangada-sim-etcd`.
 
 pub mod exactly_once;
 pub mod joining;
@@ -21,7 +22,7 @@ use bytes::Bytes;
 use jangada::driver::Bound;
 use jangada::raw::{
     ApplyResult, BatchEnd, Placement, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, StateMachine, View,
+    SnapshotSupport, SnapshotView, StateMachine,
 };
 use jangada_entry::{Entry, EntryBuilder, EntryType, Header};
 use jangada_raft::{Index, NodeId};
@@ -260,7 +261,7 @@ impl<M: StateMachine> StateMachine for Witness<M> {
         self.machine.snapshots()
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         self.machine.view()
     }
 

@@ -14,7 +14,7 @@ use jangada::raw::{
     StateMachine as _, StepResult,
 };
 use jangada::replica::{Replica, SessionCommand, SessionReply, Step};
-use jangada::{Placement, Replicated, StorageError, View};
+use jangada::{Placement, Replicated, SnapshotView, StorageError};
 use jangada_entry::Entry;
 use jangada_raft::{Index, LogId};
 
@@ -44,7 +44,7 @@ pub(crate) type Observe = Box<dyn Fn(Step) + Send + Sync>;
 /// Where the copies of a state machine come from.
 pub(crate) enum Source<S: Replicated> {
     /// The second field takes a view of the state alone, without the sessions. The third prints it.
-    Memory(Box<Create<S>>, fn(&S) -> View, fn(&S) -> String),
+    Memory(Box<Create<S>>, fn(&S) -> SnapshotView, fn(&S) -> String),
     Durable(Box<Open<S>>),
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct Subject<S: Replicated> {
     pub(crate) tracker: Tracker,
     calls: CallCounter,
     /// These two are `None` for a durable state machine.
-    view_state: Option<fn(&S) -> View>,
+    view_state: Option<fn(&S) -> SnapshotView>,
     print_state: Option<fn(&S) -> String>,
     /// `None` for a state machine in memory.
     files: Option<Arc<Files>>,
@@ -211,10 +211,10 @@ fn method_of(step: Step) -> Option<&'static str> {
 /// of two equal durable states need have no bytes in common, so those are never compared.
 fn state_of<S: Replicated>(
     replica: &Replica<S>,
-    view_state: Option<fn(&S) -> View>,
+    view_state: Option<fn(&S) -> SnapshotView>,
     calls: &CallCounter,
 ) -> Option<u64> {
-    let hash_of_view = |view: fn(&S) -> View| {
+    let hash_of_view = |view: fn(&S) -> SnapshotView| {
         let (mut bytes, mut hasher) = (Vec::new(), DefaultHasher::new());
         let written = view(replica.machine()).write_to(&mut bytes);
         written.unwrap_or_else(|error| panic!("the state machine's view has failed: {error}"));
@@ -309,7 +309,7 @@ impl<S: Replicated<Reply: Debug>> raw::StateMachine for Subject<S> {
         self.replica.snapshots()
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         self.count("view", 1);
         self.replica.view()
     }

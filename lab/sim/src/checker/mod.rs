@@ -1,4 +1,5 @@
-//! The model checker: explores all interleavings of the consensus module within small bounds.
+//! **Unstable.** The model checker: explores all interleavings of the consensus module within small
+//! bounds.
 //!
 //! Random runs rarely hit a bug that needs one exact order of several events. The checker visits
 //! every reachable state of a small cluster instead, and prints the path to a violation. It checks

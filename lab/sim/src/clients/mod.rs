@@ -1,4 +1,5 @@
-//! Simulated clients: the trait that a run calls, and the clients of the example applications.
+//! **Unstable.** Simulated clients: the trait that a run calls, and the clients of the example
+//! applications.
 
 pub mod exactly_once;
 pub mod pending_requests;

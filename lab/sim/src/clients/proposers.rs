@@ -42,6 +42,7 @@ const SYNC_AFTER_BYTES: u64 = 8 << 10;
 
 /// A command that a client has proposed, and its outcome. Commands that were refused, and so had no
 /// effect, are not listed.
+#[non_exhaustive]
 pub struct Sent<S: Replicated> {
     /// The command.
     pub command: S::Command,

@@ -1,5 +1,5 @@
-//! Simulates the consensus module alone, at thousands of simulated seconds per second, to find what
-//! only long runs reach.
+//! **Unstable.** Simulates the consensus module alone, at thousands of simulated seconds per
+//! second, to find what only long runs reach.
 //!
 //! Members have timers, a minimal disk and an unreliable network. The
 //! [`specification`](crate::specification) must allow each step. [`World`](crate::World) tests the

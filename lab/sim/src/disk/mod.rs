@@ -1,4 +1,4 @@
-//! A simulated disk: the directory in which one member keeps its files.
+//! **Unstable.** A simulated disk: the directory in which one member keeps its files.
 //!
 //! The world holds the [`SimDisk`] and injects faults. The process under test holds a
 //! [`DiskHandle`], which fails once the process has ended. `sectors.rs` simulates the contents of

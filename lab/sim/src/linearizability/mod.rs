@@ -1,4 +1,5 @@
-//! Checks whether a history is linearizable. [`check`] requires two independent methods to succeed:
+//! **Unstable.** Checks whether a history is linearizable. [`check`] requires two independent
+//! methods to succeed:
 //!
 //! * [`by_revision`] replays the writes in the order of their revisions and compares that with real
 //!   time. It checks versions and serializable reads, and takes linear time except for sorting.

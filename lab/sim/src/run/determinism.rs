@@ -14,7 +14,7 @@ use jangada::raw::{
     StepResult,
 };
 use jangada::replica::SessionCommand;
-use jangada::{Replicated, SessionId, View};
+use jangada::{Replicated, SessionId, SnapshotView};
 use jangada_entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada_raft::{Index, LogId, Term};
 
@@ -214,7 +214,7 @@ struct Instance<S: Replicated> {
 
 /// A view that has not been written yet.
 enum Snapshot {
-    InMemory(View),
+    InMemory(SnapshotView),
     Durable(Box<dyn SnapshotReader>),
 }
 

@@ -1,4 +1,5 @@
-//! Runs one seed: the world with its clients, the calm phase at the end, and the report.
+//! **Unstable.** Runs one seed: the world with its clients, the calm phase at the end, and the
+//! report.
 
 mod determinism;
 pub mod explore;

@@ -221,8 +221,9 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
         Simulation { seeds, ..self }
     }
 
-    /// Sets the members, clients, duration and faults of [`Simulation::test`]. The plan's seed is
-    /// ignored. By default three members suffer five seconds of all faults, with frequent crashes.
+    /// **Unstable.** Sets the members, clients, duration and faults of [`Simulation::test`]. The
+    /// plan's seed is ignored. By default three members suffer five seconds of all faults, with
+    /// frequent crashes.
     #[must_use]
     pub fn plan(self, plan: Plan) -> Self {
         Simulation { plan, ..self }
@@ -321,6 +322,7 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
     }
 }
 
+/// **Unstable.** For the simulator's command line and searches.
 impl<S: Replicated<Command: Debug, Reply: Debug>> Scenario for Simulation<S> {
     fn name(&self) -> &'static str {
         self.name

@@ -1,4 +1,5 @@
-//! The simulated runtime: what every world does in place of a server's threads, tokio and TCP.
+//! **Unstable.** The simulated runtime: what every world does in place of a server's threads, tokio
+//! and TCP.
 //!
 //! A process recovers its log, and then runs the shipped [`Host`](jangada::host::Host),
 //! [`SharedLog`](jangada::driver::SharedLog) and [`PeerTable`](jangada_net::PeerTable). Its

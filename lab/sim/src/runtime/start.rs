@@ -90,8 +90,8 @@ pub fn recover(
     let (id, addresses) = (NodeId(settings.identity.member), &settings.addresses);
     let record = open_record(disk, settings.forces_new_cluster)?;
     let copy_seen_by = record.state().boots.copy_seen_by;
-    if let Some(witness) = copy_seen_by.filter(|_| !settings.forces_new_cluster) {
-        return Err(ExitReason::Copy(witness));
+    if let Some(reporter) = copy_seen_by.filter(|_| !settings.forces_new_cluster) {
+        return Err(ExitReason::Copy(reporter));
     }
     let saved = SavedState::recover(disk).map_err(ExitReason::start)?;
     let applied = saved.as_ref().map(|saved| saved.record.clone()).or(applied);

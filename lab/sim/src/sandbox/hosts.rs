@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use jangada::ReadError;
 use jangada::driver::{Event, LogRequest, Now, Peers, RecoveryReport, Response};
 use jangada::host::HostEvent;
-use jangada::raw::Placement;
-use jangada::{ReadError, StopReason};
+use jangada::raw::{Placement, StopReason};
 use jangada_raft::{
     Configuration, HardState, Index, LogId, Message, NodeId, Raft, Timer, WriteNumber,
 };

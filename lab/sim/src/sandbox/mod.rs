@@ -1,4 +1,4 @@
-//! Production members, with a person or a script in place of the random faults.
+//! **Unstable.** Production members, with a person or a script in place of the random faults.
 //!
 //! As in the [`World`](crate::World), each member is a process of the
 //! [simulated runtime](crate::runtime). The timing is that of the paper (§9.3), so that messages

@@ -1,5 +1,5 @@
-//! An executable specification of Raft. It follows figures 2 and 3 of the paper and the formal
-//! specification in the thesis (thesis §8.1, appendix B).
+//! **Unstable.** An executable specification of Raft. It follows figures 2 and 3 of the paper and
+//! the formal specification in the thesis (thesis §8.1, appendix B).
 //!
 //! It decides which actions are legal, not when to act: timers, windows, retries, pre-votes and
 //! hints map to nothing. It sees only what a step shows ([`facts()`]), and models logs, disks,

@@ -78,14 +78,14 @@ impl<A: Application> World<A> {
     ) -> Result<(), Violation> {
         let node = &self.nodes[&machine];
         match report {
-            RecoveryReport::RolledBack { witness } => {
+            RecoveryReport::RolledBack { reporter } => {
                 // A member's count of starts survives one corruption, but two may set it back.
                 let corruptions = self.ledger.corruptions(machine).iter();
                 let is_miscounted =
                     corruptions.filter(|corruption| is_of_own_state(&corruption.file)).count() > 1;
                 let is_copy = node.was_copied || is_miscounted;
                 require(is_copy, "only a copy is taken for one", || {
-                    format!("member {witness} makes member {machine} recover")
+                    format!("member {reporter} makes member {machine} recover")
                 })?;
                 self.operator.actions.rollbacks_noticed += 1;
                 self.record(

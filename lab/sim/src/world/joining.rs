@@ -9,7 +9,7 @@
 
 use std::rc::Rc;
 
-use jangada::StopReason;
+use jangada::raw::StopReason;
 use jangada_net::visit::Visits;
 use jangada_raft::NodeId;
 

@@ -1,5 +1,5 @@
-//! The simulated world: processes of the [simulated runtime](crate::runtime), on simulated disks
-//! and a simulated network. One thread steps them, one event at a time.
+//! **Unstable.** The simulated world: processes of the [simulated runtime](crate::runtime), on
+//! simulated disks and a simulated network. One thread steps them, one event at a time.
 //!
 //! | part | responsible for |
 //! |---|---|

@@ -404,9 +404,9 @@ impl<A: Application> SimNode<A> {
 
 impl<A: Application> Running<A> {
     /// If marking the disk fails, the peers will recognise the copy again.
-    pub(crate) fn mark_copy(&self, witness: NodeId) {
+    pub(crate) fn mark_copy(&self, reporter: NodeId) {
         if let Some(boots) = self.boots {
-            let _ = boots.mark_copy(&self.record, witness);
+            let _ = boots.mark_copy(&self.record, reporter);
         }
     }
 

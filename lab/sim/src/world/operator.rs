@@ -8,8 +8,9 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use jangada::TransferError;
 use jangada::driver::{Event, RequestId};
-use jangada::{ChangeError, StopReason, TransferError};
+use jangada::raw::{ChangeError, StopReason};
 use jangada_net::ConfigurationTag;
 use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
 
@@ -338,11 +339,11 @@ impl<A: Application> World<A> {
         }
         let is_removed = matches!(stop_reason, StopReason::Removed(_));
         let node = &self.nodes[&member];
-        if let StopReason::ClonedDirectory { witness, .. } = stop_reason
+        if let StopReason::ClonedDirectory { reporter, .. } = stop_reason
             && node.was_cloned
         {
             let running = node.running.as_ref().expect("a member that was just stepped runs");
-            running.mark_copy(witness);
+            running.mark_copy(reporter);
             self.operator.actions.copies_ended += 1;
             self.record(Who::Member(member), format_args!("stops: {stop_reason}"));
             self.end(member, Death::Killed);

@@ -295,12 +295,12 @@ fn an_older_image_at_the_listed_address_outlasts_a_clone() {
 #[test]
 fn only_two_corruptions_of_the_boot_count_excuse_a_supposed_rollback() {
     let (mut world, member) = cluster();
-    let witness = world.leader().unwrap();
+    let reporter = world.leader().unwrap();
     for file in OWN_STATE_FILES {
-        world.check_recovery_report(member, RecoveryReport::RolledBack { witness }).unwrap_err();
+        world.check_recovery_report(member, RecoveryReport::RolledBack { reporter }).unwrap_err();
         world.note_corruption(member, file);
     }
-    world.check_recovery_report(member, RecoveryReport::RolledBack { witness }).unwrap();
+    world.check_recovery_report(member, RecoveryReport::RolledBack { reporter }).unwrap();
 }
 
 /// A quarantined member does not vote, so the calm phase must not count on it.

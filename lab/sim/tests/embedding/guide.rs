@@ -51,13 +51,13 @@ async fn try_it() -> Result<(), Error> {
 
 use jangada::{Config, ConfigBuilder, Handle, Node, NodeId};
 
-fn founder(id: u64) -> ConfigBuilder {
+fn member(id: u64) -> ConfigBuilder {
     let members = (1..=3).map(|id| (NodeId(id), format!("127.0.0.1:{}", 7000 + id)));
     Config::builder(NodeId(id), format!("data/{id}")).members(members)
 }
 
 async fn run(id: u64) -> Result<(), Error> {
-    let node = Node::start(founder(id).build()?, Stock::default()).await?;
+    let node = Node::start(member(id).build()?, Stock::default()).await?;
     let handle = node.handle().clone(); // give a clone to each task of your server
     println!("{:?}", handle.propose(apples(1)).await);
     println!("stopped: {}", node.stopped().await); // to stop it yourself: node.stop().await
@@ -86,9 +86,9 @@ use std::{io, sync::Arc};
 struct Image(Arc<Vec<u8>>); // `apply` changes it with `Arc::make_mut`
 
 impl jangada::Snapshot for Image {
-    fn view(&self) -> jangada::View {
+    fn view(&self) -> jangada::SnapshotView {
         let bytes = Arc::clone(&self.0);
-        jangada::View::new(move |output| output.write_all(&bytes))
+        jangada::SnapshotView::new(move |output| output.write_all(&bytes))
     }
 
     fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
@@ -108,7 +108,7 @@ async fn back_up(handle: &Handle<Stock>) -> Result<(), Error> {
 }
 
 async fn restore(id: u64) -> Result<Node<Stock>, Error> {
-    let config = founder(id).cluster_id(2).build()?;
+    let config = member(id).cluster_id(2).build()?;
     Ok(Node::restore(config, File::open("stock.backup")?, Stock::default()).await?)
 }
 

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use jangada::{
-    Batch, Context, DurableStateMachine, DurableView, Record, Replicated, Snapshot, StateMachine,
-    StorageError, View,
+    CommandBatch, Context, DurableStateMachine, DurableView, MetadataRecord, Replicated, Snapshot,
+    SnapshotView, StateMachine, StorageError,
 };
 use jangada_sim::{Calls, Choices, FaultPlan, Plan, Scenario, Simulation, SweepOptions, explore};
 use redb::{
@@ -122,14 +122,16 @@ impl StateMachine for Counter {
 }
 
 impl Snapshot for Counter {
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let now = self.count.load(Ordering::Relaxed);
         let count = match self.bug {
             Bug::StaleView => Arc::new(AtomicU64::new(*self.first_view.get_or_init(|| now))),
             Bug::LateView => Arc::clone(&self.count),
             _ => Arc::new(AtomicU64::new(now)),
         };
-        View::new(move |output| output.write_all(&count.load(Ordering::Relaxed).to_le_bytes()))
+        SnapshotView::new(move |output| {
+            output.write_all(&count.load(Ordering::Relaxed).to_le_bytes())
+        })
     }
 
     fn load(&mut self, input: &mut dyn Read) -> io::Result<()> {
@@ -205,7 +207,7 @@ impl Replicated for Journal {
 }
 
 impl DurableStateMachine for Journal {
-    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError> {
+    fn apply(&mut self, batch: CommandBatch<'_, Self>) -> Result<(), StorageError> {
         let records = batch.apply(|ticket, context| {
             let reply = self.desks.apply(ticket, context);
             if self.desks.bug == Bug::MarkStoredApart {
@@ -282,7 +284,7 @@ impl Replicated for Queues {
 }
 
 impl DurableStateMachine for Queues {
-    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError> {
+    fn apply(&mut self, batch: CommandBatch<'_, Self>) -> Result<(), StorageError> {
         let mut transaction = match self.bug {
             Bug::MarkInSecondTransaction => self.database.begin_write()?,
             _ => self.begin_unsynced()?,
@@ -293,7 +295,7 @@ impl DurableStateMachine for Queues {
             queues.insert(desk, length)?;
             Ok(length)
         })?;
-        let records: Vec<Record<'_>> = records.collect();
+        let records: Vec<MetadataRecord<'_>> = records.collect();
         drop(queues);
         if self.bug == Bug::MarkInSecondTransaction {
             transaction.commit()?;
@@ -330,7 +332,7 @@ impl DurableStateMachine for Queues {
             return Ok(DurableView::Files);
         }
         let bytes = rmp_serde::to_vec(&(self.lengths()?, self.records()?))?;
-        Ok(DurableView::Stream(View::new(move |output| output.write_all(&bytes))))
+        Ok(DurableView::Stream(SnapshotView::new(move |output| output.write_all(&bytes))))
     }
 
     fn load(&mut self, input: &mut dyn Read) -> Result<(), StorageError> {

@@ -18,11 +18,12 @@ use super::observer::{Observer, unavailable};
 use super::split::{Split, SplitCommands};
 use super::transfer::Transfer;
 use super::{
-    Backup, GroupError, GroupOperation, GroupState, GroupStatus, HostProblem, HostStatus, Submitted,
+    Backup, GroupError, GroupOperation, GroupState, GroupStatus, HostProblem, HostStatus,
+    MemberProblem, Submitted,
 };
 use crate::handle::Handle;
 use crate::handle::admin::ResponseFuture;
-use crate::handle::operation::Changed;
+use crate::handle::operation::WatchFuture;
 use crate::host::shared::Row;
 use crate::host::{MemberState, SharedHost};
 use crate::machine::StateMachine;
@@ -266,7 +267,8 @@ fn status_of(row: &Row) -> Option<GroupStatus> {
         MemberState::Closing | MemberState::Removed | MemberState::Deleted => return None,
     };
     let id = row.place.group;
-    let troubles = row.health.by_host(row.place.member);
+    let troubles = row.health.by_host(row.place.member).into_iter();
+    let problems = troubles.map(|(host, trouble)| (host, MemberProblem::of(trouble))).collect();
     let Some(status) = row.handle.as_ref().map(|handle| handle.status()) else {
         let hosts = Vec::new();
         let joining = Vec::new();
@@ -277,7 +279,7 @@ fn status_of(row: &Row) -> Option<GroupStatus> {
             joining,
             leader: None,
             applied: Index(0),
-            troubles,
+            problems,
         });
     };
     let configuration = status.applied_state.membership.configuration();
@@ -288,7 +290,7 @@ fn status_of(row: &Row) -> Option<GroupStatus> {
         joining: hosts_of(&configuration.learners),
         leader: status.soft_state.leader.map(host_of),
         applied: status.applied_state.applied.index,
-        troubles,
+        problems,
     })
 }
 
@@ -307,10 +309,10 @@ impl GroupsWatch {
     ///
     /// # Cancel safety
     /// Dropping the future loses no change.
-    pub fn changed(&mut self) -> Changed<'_, Vec<GroupStatus>> {
-        // The future opts out of tokio's cooperative budget. `Changed::wait` may block inside a
+    pub fn changed(&mut self) -> WatchFuture<'_, Vec<GroupStatus>> {
+        // The future opts out of tokio's cooperative budget. `WatchFuture::wait` may block inside a
         // task that has used up its budget, and the future could then never progress.
-        Changed::new(tokio::task::coop::unconstrained(async move {
+        WatchFuture::new(tokio::task::coop::unconstrained(async move {
             loop {
                 self.changes.mark_unchanged();
                 let groups = list(&self.host);

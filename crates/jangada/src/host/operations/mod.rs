@@ -35,7 +35,7 @@ use std::task::{Context, Poll, Waker};
 pub use error::{GroupError, HostProblem};
 pub use groups::{Groups, GroupsWatch};
 pub(crate) use restore::Backup;
-pub use status::{GroupState, GroupStatus, HostStatus};
+pub use status::{GroupState, GroupStatus, HostStatus, MemberProblem};
 
 use super::goal::{Goal, GoalContext, Progress};
 use crate::handle::admin::Responder;

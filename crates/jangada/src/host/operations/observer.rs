@@ -7,7 +7,7 @@ use jangada_raft::{Index, NodeId, Term};
 
 use super::{GroupError, Outcome, take_answer};
 use crate::handle::ReadError;
-use crate::handle::operation::Operation;
+use crate::handle::operation::NodeFuture;
 use crate::host::MemberState;
 use crate::host::goal::GoalContext;
 use crate::member::{GroupId, Status};
@@ -28,7 +28,7 @@ pub(super) struct Observer {
     /// Since when the member has had no leader, or has not been running.
     leaderless_since_us: Option<u64>,
     /// The read barrier in flight for [`Observer::catch_up`].
-    barrier: Option<Operation<Result<(), ReadError>>>,
+    barrier: Option<NodeFuture<Result<(), ReadError>>>,
     is_caught_up: bool,
 }
 

@@ -25,7 +25,34 @@ pub struct GroupStatus {
     pub applied: Index,
     /// The hosts that are up but whose members cannot serve, this one included, ordered by ID. The
     /// list may be a few seconds old.
-    pub troubles: Vec<(NodeId, Trouble)>,
+    #[serde(rename = "troubles")]
+    pub problems: Vec<(NodeId, MemberProblem)>,
+}
+
+/// Why a member of a group cannot serve, although its host is up.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum MemberProblem {
+    /// The member has stopped with an error, which [`GroupState::Failed`] shows on its own host.
+    Failed,
+    /// The member's state differs from that of a majority, so it waits for a snapshot.
+    Quarantined,
+    /// The member leads, and has found that the states differ and no majority agrees on one.
+    Diverged,
+    /// One call of the state machine has lasted for two election timeouts, or waits for a worker.
+    Blocked,
+}
+
+impl MemberProblem {
+    /// The problem that a host has reported to its peers.
+    pub(crate) fn of(trouble: Trouble) -> MemberProblem {
+        match trouble {
+            Trouble::Failed => MemberProblem::Failed,
+            Trouble::Quarantined => MemberProblem::Quarantined,
+            Trouble::Diverged => MemberProblem::Diverged,
+            Trouble::Blocked => MemberProblem::Blocked,
+        }
+    }
 }
 
 /// Whether the member of a group on this host serves.

@@ -12,7 +12,7 @@ use jangada_wal::Disk;
 
 use super::transfer::StateStage;
 use super::{RECEIVED, SavedState, UNFINISHED, WriteError, is_full, remove_temporary};
-use crate::machine::snapshot::View;
+use crate::machine::snapshot::SnapshotView;
 
 /// Work on the files of saved states. The runtime calls [`StateJob::run`].
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct UnsavedState {
     /// The member's applied state as of that entry.
     pub record: Bytes,
     /// The state machine's state.
-    pub view: View,
+    pub view: SnapshotView,
     /// Whether a peer waits for the file. If not, a runtime whose members never restart may answer
     /// [`StateJobResult::Skipped`].
     pub is_awaited: bool,

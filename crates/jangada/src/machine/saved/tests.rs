@@ -3,7 +3,7 @@ use jangada_wal::MemoryDisk;
 use super::jobs::{StateJob, StateJobResult, UnsavedState};
 use super::transfer::{StateChunks, StateStage};
 use super::*;
-use crate::machine::snapshot::{Chunk, SnapshotReader, SnapshotStage, StepResult, View};
+use crate::machine::snapshot::{Chunk, SnapshotReader, SnapshotStage, SnapshotView, StepResult};
 
 const RECORD: Bytes = Bytes::from_static(b"record");
 
@@ -11,13 +11,13 @@ fn content(length: usize) -> Vec<u8> {
     (0..length).map(|at| (at % 251) as u8).collect()
 }
 
-fn run_save(disk: &impl Disk, applied: u64, view: View) -> StateJobResult {
+fn run_save(disk: &impl Disk, applied: u64, view: SnapshotView) -> StateJobResult {
     let state = UnsavedState { applied: Index(applied), record: RECORD, view, is_awaited: false };
     StateJob::Save(state).run(disk).expect("a sound disk")
 }
 
 fn save(disk: &MemoryDisk, applied: u64, length: usize) -> SavedState {
-    match run_save(disk, applied, View::new(move |out| out.write_all(&content(length)))) {
+    match run_save(disk, applied, SnapshotView::new(move |out| out.write_all(&content(length)))) {
         StateJobResult::Saved(state) => state,
         other => panic!("{other:?}"),
     }
@@ -77,7 +77,7 @@ fn load_returns_the_newest_state_and_save_removes_older_ones() {
 fn a_view_reaches_the_file_while_it_is_written() {
     let disk = MemoryDisk::new();
     let seen = disk.clone();
-    let view = View::new(move |out| {
+    let view = SnapshotView::new(move |out| {
         out.write_all(&content(4 * BUFFER_BYTES))?;
         assert!(seen.open(UNFINISHED)?.length()? >= 3 * BUFFER_BYTES as u64);
         Ok(())
@@ -167,8 +167,8 @@ fn a_crash_between_staging_and_renaming_leaves_the_old_state_and_no_leftovers() 
 fn a_view_that_fails_or_panics_is_reported_and_leaves_the_old_state() {
     let disk = MemoryDisk::new();
     save(&disk, 3, 100);
-    let fails = View::new(|_| Err(io::Error::other("a key is no string")));
-    for view in [fails, View::new(|_| panic!("a key is no string"))] {
+    let fails = SnapshotView::new(|_| Err(io::Error::other("a key is no string")));
+    for view in [fails, SnapshotView::new(|_| panic!("a key is no string"))] {
         let result = run_save(&disk, 4, view);
         assert!(matches!(&result, StateJobResult::ViewFailed(why) if why.ends_with("no string")));
         assert_eq!(disk.list().expect("a sound disk"), [name_of(Index(3))]);

@@ -5,14 +5,14 @@ use tokio::sync::oneshot::{Receiver, Sender, channel};
 
 use super::super::Member;
 use crate::machine::StateMachine;
-use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotSupport, View};
+use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotSupport, SnapshotView};
 
 /// What a backup is written from.
 pub(crate) enum BackupSource {
     Streamed(Box<dyn SnapshotReader>),
     /// The member's applied state, and a view. A backup does not go through a saved state, so that
     /// it holds the newest commands, and succeeds on a member whose disk is full.
-    Whole(Bytes, View),
+    Whole(Bytes, SnapshotView),
 }
 
 type Response = (SnapshotSupport, Result<BackupSource, SnapshotError>);

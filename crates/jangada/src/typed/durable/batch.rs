@@ -8,7 +8,7 @@ use super::observer::{Observer, Step};
 use super::records::{ChangedRow, MARK_KEY, Mark};
 use crate::typed::machine::{Context, Replicated};
 
-/// The key of the record that [`Batch::delegate`] adds. It lies above the IDs of all sessions.
+/// The key of the record that [`CommandBatch::delegate`] adds. It lies above all session IDs.
 pub const WRAPPER_KEY: u64 = i64::MAX as u64;
 
 /// The application's function that applies one command.
@@ -29,14 +29,14 @@ pub(super) struct Changes {
 /// transaction. A batch may have no commands, because entries without a command also advance the
 /// mark.
 #[must_use = "call `apply` on the batch"]
-pub struct Batch<'a, D: Replicated> {
+pub struct CommandBatch<'a, D: Replicated> {
     run: Run<'a, D::Command, D::Reply>,
     progress: &'a Progress,
 }
 
-impl<'a, D: Replicated> Batch<'a, D> {
+impl<'a, D: Replicated> CommandBatch<'a, D> {
     pub(super) fn new(run: Run<'a, D::Command, D::Reply>, progress: &'a Progress) -> Self {
-        Batch { run, progress }
+        CommandBatch { run, progress }
     }
 
     /// Calls `apply` for each command in order, and returns the records to store in the same
@@ -49,8 +49,8 @@ impl<'a, D: Replicated> Batch<'a, D> {
     pub fn apply(
         self,
         mut apply: impl FnMut(D::Command, &Context) -> Result<D::Reply, StorageError>,
-    ) -> Result<Records<'a>, StorageError> {
-        let Batch { run, progress } = self;
+    ) -> Result<MetadataRecords<'a>, StorageError> {
+        let CommandBatch { run, progress } = self;
         let Changes { mark, mut sessions } = run(&mut |command, context| {
             progress.observer.notify(Step::Command);
             apply(command, context)
@@ -58,10 +58,10 @@ impl<'a, D: Replicated> Batch<'a, D> {
         sessions.push((MARK_KEY, Some(mark.encode())));
         let (_, rows) = progress.outcome.get_or_init(|| (mark, sessions));
         progress.observer.notify(Step::CommandsDone);
-        Ok(Records { rows: rows.iter(), progress })
+        Ok(MetadataRecords { rows: rows.iter(), progress })
     }
 
-    /// Turns this into a batch of another state machine `I`, for a state machine that wraps `I`.
+    /// **Unstable.** Turns this into a batch of another state machine `I`, for one that wraps `I`.
     /// `apply` receives each command and its context, with a function that applies one of `I`. It
     /// may also set a value, which is stored in `I`'s transaction as the record [`WRAPPER_KEY`].
     /// The wrapper must leave that record out of its own `records`.
@@ -74,8 +74,8 @@ impl<'a, D: Replicated> Batch<'a, D> {
             &mut Option<Vec<u8>>,
         ) -> Result<D::Reply, StorageError>
         + 'a,
-    ) -> Batch<'a, I> {
-        let Batch { run, progress } = self;
+    ) -> CommandBatch<'a, I> {
+        let CommandBatch { run, progress } = self;
         let run: Run<'a, I::Command, I::Reply> = Box::new(move |inner| {
             let mut value = None;
             let mut changes =
@@ -83,24 +83,24 @@ impl<'a, D: Replicated> Batch<'a, D> {
             changes.sessions.extend(value.map(|value| (WRAPPER_KEY, Some(value))));
             Ok(changes)
         });
-        Batch { run, progress }
+        CommandBatch { run, progress }
     }
 }
 
 /// The library's rows that a batch has changed: the sessions that the batch has used or ended, and
 /// the mark. Store all of them in the batch's transaction.
 #[must_use = "store every record in the transaction of the batch"]
-pub struct Records<'a> {
+pub struct MetadataRecords<'a> {
     rows: std::slice::Iter<'a, ChangedRow>,
     progress: &'a Progress,
 }
 
-impl<'a> Iterator for Records<'a> {
-    type Item = Record<'a>;
+impl<'a> Iterator for MetadataRecords<'a> {
+    type Item = MetadataRecord<'a>;
 
-    fn next(&mut self) -> Option<Record<'a>> {
+    fn next(&mut self) -> Option<MetadataRecord<'a>> {
         let row = self.rows.next()?;
-        Some(Record { row, is_read: Cell::new(false), progress: self.progress })
+        Some(MetadataRecord { row, is_read: Cell::new(false), progress: self.progress })
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -108,9 +108,9 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-impl ExactSizeIterator for Records<'_> {}
+impl ExactSizeIterator for MetadataRecords<'_> {}
 
-impl Drop for Records<'_> {
+impl Drop for MetadataRecords<'_> {
     fn drop(&mut self) {
         // The simulator's observer may panic, and a second panic would abort the process.
         if !std::thread::panicking() {
@@ -122,14 +122,14 @@ impl Drop for Records<'_> {
 /// A row of the library to write or to delete. Keep these rows apart from your own, in a table of
 /// their own or under a prefix.
 #[must_use = "store the record in the transaction of the batch"]
-pub struct Record<'a> {
+pub struct MetadataRecord<'a> {
     row: &'a ChangedRow,
     /// Whether `value` was called, so that a second call does not count as another record.
     is_read: Cell<bool>,
     progress: &'a Progress,
 }
 
-impl<'a> Record<'a> {
+impl<'a> MetadataRecord<'a> {
     /// The row's key. The key is at most `i64::MAX`, so it fits an integer column of SQL.
     #[must_use]
     pub fn key(&self) -> u64 {
@@ -183,20 +183,20 @@ impl Progress {
     }
 }
 
-impl<D: Replicated> fmt::Debug for Batch<'_, D> {
+impl<D: Replicated> fmt::Debug for CommandBatch<'_, D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Batch").finish_non_exhaustive()
+        f.debug_struct("CommandBatch").finish_non_exhaustive()
     }
 }
 
-impl fmt::Debug for Records<'_> {
+impl fmt::Debug for MetadataRecords<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Records").field("left", &self.rows.len()).finish_non_exhaustive()
+        f.debug_struct("MetadataRecords").field("left", &self.rows.len()).finish_non_exhaustive()
     }
 }
 
-impl fmt::Debug for Record<'_> {
+impl fmt::Debug for MetadataRecord<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Record").field("key", &self.row.0).finish_non_exhaustive()
+        f.debug_struct("MetadataRecord").field("key", &self.row.0).finish_non_exhaustive()
     }
 }

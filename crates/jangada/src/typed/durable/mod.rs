@@ -43,10 +43,10 @@ mod storage;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use batch::{Batch, Record, Records, WRAPPER_KEY};
+pub use batch::{CommandBatch, MetadataRecord, MetadataRecords, WRAPPER_KEY};
 pub use observer::Step;
 
-use crate::machine::snapshot::View;
+use crate::machine::snapshot::SnapshotView;
 use crate::typed::machine::Replicated;
 use observer::Observer;
 use opener::Opener;
@@ -61,16 +61,16 @@ pub type StorageError = Box<dyn std::error::Error + Send + Sync>;
 /// the member applies the entries after the mark that it finds. `examples/ledger.rs` is a complete
 /// implementation.
 pub trait DurableStateMachine: Replicated + Sized {
-    /// Applies a batch in **one** transaction: begin the transaction, call [`Batch::apply`], store
-    /// every record that the call returns, and commit. The commit need not sync: a crash may lose
-    /// the newest transactions, as long as all earlier transactions survive.
+    /// Applies a batch in **one** transaction: begin the transaction, call [`CommandBatch::apply`],
+    /// store every record that the call returns, and commit. The commit need not sync: a crash may
+    /// lose the newest transactions, as long as all earlier transactions survive.
     ///
     /// # Errors
     /// If the storage fails. The member then stops. It also stops if the batch is not applied or a
     /// record is not stored.
-    fn apply(&mut self, batch: Batch<'_, Self>) -> Result<(), StorageError>;
+    fn apply(&mut self, batch: CommandBatch<'_, Self>) -> Result<(), StorageError>;
 
-    /// Reads the keys and values of all stored [records](Record), in any order. A new state machine
+    /// Reads the keys and values of all stored [records](MetadataRecord), in any order. A new state machine
     /// has none.
     ///
     /// # Errors
@@ -113,11 +113,12 @@ pub trait DurableStateMachine: Replicated + Sized {
 
 /// The state of a [`DurableStateMachine`] at one moment.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum DurableView {
     /// A view, such as a read transaction, whose output [`DurableStateMachine::load`] reads.
     /// Another thread writes the view to a local file while commands are applied, and the member
     /// sends that file, so a slow receiver does not keep the view open.
-    Stream(View),
+    Stream(SnapshotView),
     /// The state machine has written a copy of its files into the scratch directory. The receiver
     /// opens that copy as it opens its own files. The copy must not change afterwards.
     Files,

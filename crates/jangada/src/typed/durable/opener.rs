@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::batch::{Batch, Progress, Run};
+use super::batch::{CommandBatch, Progress, Run};
 use super::observer::{Observer, Step};
 use super::records::{Mark, StoredRows};
 use super::{DurableStateMachine, StorageError};
@@ -44,7 +44,7 @@ impl<D: DurableStateMachine> Opener<D> {
     ) -> Result<Mark, StorageError> {
         let progress = Progress::new(self.observer.clone());
         self.observer.notify(Step::Apply);
-        machine.apply(Batch::new(run, &progress))?;
+        machine.apply(CommandBatch::new(run, &progress))?;
         self.observer.notify(Step::Applied);
         progress.into_mark()
     }

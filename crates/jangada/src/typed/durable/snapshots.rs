@@ -38,7 +38,7 @@ use super::{DurableStateMachine, DurableView, StorageError};
 use crate::machine::BatchEnd;
 use crate::machine::applied_state::AppliedState;
 use crate::machine::snapshot::{
-    Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult, View,
+    Chunk, SnapshotError, SnapshotReader, SnapshotStage, SnapshotView, StepResult,
 };
 
 /// The directory in a checkpoint that holds the state machine's files.
@@ -102,7 +102,7 @@ impl SnapshotReader for Reader {
 }
 
 /// Writes a view to the file `stream` in the scratch directory, and removes the directory `files`.
-fn write_stream(view: View, scratch: &Path) -> io::Result<()> {
+fn write_stream(view: SnapshotView, scratch: &Path) -> io::Result<()> {
     let mut file = BufWriter::with_capacity(BUFFER_BYTES, File::create_new(scratch.join(STREAM))?);
     view.write_to(&mut file)?;
     file.flush()?;

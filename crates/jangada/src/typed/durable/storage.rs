@@ -138,7 +138,8 @@ impl<D: DurableStateMachine> Storage<D> for OnDisk<D> {
         let kind = applied_before.map_or(RecordKind::InsertMark, |_| RecordKind::ReplaceMark);
         let mut has_new_kind = verified.insert(kind);
 
-        // The state machine runs this closure through `Batch::apply`, inside its transaction.
+        // The state machine runs this closure through `CommandBatch::apply`, inside its
+        // transaction.
         let checksums = &mut state.checksums;
         let run: Run<'_, D::Command, D::Reply> = Box::new(|execute| {
             commands.apply(results, execute)?;

@@ -19,6 +19,7 @@ impl SessionId {
     /// The index alone would not do. The halves of a split, and a forced cluster, use the same
     /// indexes again, and a client would receive the stored reply of another's command. With this
     /// hash, a foreign ID matches a given session with a chance of one in 2^53.
+    #[doc(hidden)]
     #[must_use]
     pub fn opened_by(group: u64, LogId { index, term }: LogId, time_ms: u64) -> SessionId {
         SessionId(digest(&(group, index.0, term.0, time_ms))).next()

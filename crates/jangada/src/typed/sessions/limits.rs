@@ -19,10 +19,10 @@ pub(super) const REPLY_BYTES: usize = 32;
 /// use jangada::SessionLimits;
 /// use std::time::Duration;
 ///
-/// const SESSION_LIMITS: SessionLimits =
-///     SessionLimits { timeout: Duration::from_secs(600), ..SessionLimits::DEFAULT };
+/// const LIMITS: SessionLimits = SessionLimits::DEFAULT.with_timeout(Duration::from_secs(600));
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct SessionLimits {
     /// The most open sessions. Beyond that, the least recently used session ends. By default
     /// 65,536.
@@ -60,6 +60,36 @@ impl SessionLimits {
         // As in LogCabin. An hour is longer than any interruption that a client should outlive.
         timeout: Duration::from_secs(3600),
     };
+
+    /// Sets [`sessions_max`](Self::sessions_max).
+    #[must_use]
+    pub const fn with_sessions_max(self, sessions_max: usize) -> SessionLimits {
+        SessionLimits { sessions_max, ..self }
+    }
+
+    /// Sets [`in_flight_max`](Self::in_flight_max).
+    #[must_use]
+    pub const fn with_in_flight_max(self, in_flight_max: usize) -> SessionLimits {
+        SessionLimits { in_flight_max, ..self }
+    }
+
+    /// Sets [`session_bytes_max`](Self::session_bytes_max).
+    #[must_use]
+    pub const fn with_session_bytes_max(self, session_bytes_max: usize) -> SessionLimits {
+        SessionLimits { session_bytes_max, ..self }
+    }
+
+    /// Sets [`table_bytes_max`](Self::table_bytes_max).
+    #[must_use]
+    pub const fn with_table_bytes_max(self, table_bytes_max: usize) -> SessionLimits {
+        SessionLimits { table_bytes_max, ..self }
+    }
+
+    /// Sets [`timeout`](Self::timeout).
+    #[must_use]
+    pub const fn with_timeout(self, timeout: Duration) -> SessionLimits {
+        SessionLimits { timeout, ..self }
+    }
 
     /// Whether the table can hold one session of the largest size, and the 32-bit lengths in a row
     /// can describe that session.

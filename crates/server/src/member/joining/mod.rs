@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::net::visit::Credentials;
+use jangada_net::visit::Credentials;
 use jangada_ops::TokioRuntime;
 use jangada_ops::audit::AuditLog;
 use jangada_ops::joining::{

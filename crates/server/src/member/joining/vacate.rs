@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use jangada::wal::Wal;
 use jangada_ops::joining::holds_data;
+use jangada_wal::Wal;
 
 use crate::config::{Config, default_wal_dir};
 use crate::member::RunError;

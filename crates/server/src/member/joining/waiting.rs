@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::net::{MemberList, PeerListener};
+use jangada_net::{MemberList, PeerListener};
 use jangada_ops::joining::{Arrival, EventKind, Holdings, Joiner, Reception, Rival, Source, Start};
 use jangada_ops::prometheus::{CONTENT_TYPE, Expose, Exposition, Kind};
 use jangada_ops::{Runtime, Signals, TokioRuntime};
