@@ -156,6 +156,7 @@ impl From<AdminError> for ChangeError {
     }
 }
 
+#[doc(hidden)]
 impl From<AdminError> for TransferError {
     fn from(reason: AdminError) -> TransferError {
         match reason {

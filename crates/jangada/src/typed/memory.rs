@@ -29,6 +29,7 @@ struct Memory<S>(S);
 impl<S: StateMachine> IntoReplica for S {
     type Machine = S;
 
+    /// **Unstable.** Opens the state.
     fn into_replica(self) -> Result<Replica<S>, StorageError> {
         Ok(Replica::new(Memory(self), SessionTable::new(S::SESSION_LIMITS)?))
     }

@@ -29,6 +29,7 @@ const SCRATCH: &str = "scratch-";
 impl<D: DurableStateMachine> IntoReplica for Durable<D> {
     type Machine = D;
 
+    /// **Unstable.** Opens the state.
     fn into_replica(self) -> Result<Replica<D>, StorageError> {
         let Durable { directory, opener, sync_after_bytes } = self;
         let directory = FileDisk::open(directory)?;
