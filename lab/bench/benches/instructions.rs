@@ -25,7 +25,7 @@ use jangada_kv::{
     COMMAND_VERSION, CommittedCommand, PutFlags, RangeRequest, WriteHandle, encode_put,
 };
 use jangada_raft::{HardState, Index, LogId, Term};
-use jangada_wal::{self, Batch, Identity, MemoryDisk, Wal};
+use jangada_wal::{Batch, Identity, MemoryDisk, Wal};
 use parts::leader::Leader;
 use serde::{Deserialize, Serialize};
 
@@ -217,7 +217,7 @@ fn entry(rounds: u64) {
 }
 
 fn append(rounds: u64) {
-    let options = wal::Options { seed: Some(1), ..wal::Options::default() };
+    let options = jangada_wal::Options { seed: Some(1), ..jangada_wal::Options::default() };
     let identity = Identity { member: 1, incarnation: 1, ..Identity::default() };
     let configuration = Configuration::of_voters([NodeId(1)]);
     let (mut wal, _) = Wal::create(MemoryDisk::new(), options, identity, configuration)

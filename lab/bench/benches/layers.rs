@@ -87,7 +87,7 @@ impl raw::StateMachine for ByteCounters {
         raw::SnapshotSupport::Whole
     }
 
-    fn view(&self) -> raw::View {
+    fn view(&self) -> raw::SnapshotView {
         jangada::Snapshot::view(&self.0)
     }
 

@@ -22,7 +22,7 @@ use jangada::raw::{Configuration, Entry};
 use jangada_bench::measure::{Arguments, Metric, Subject, Suite};
 use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_raft::{HardState, Index, LogId, Term, WriteNumber};
-use jangada_wal::{self, FileDisk, Identity, Preallocation, Prepared, Wal};
+use jangada_wal::{FileDisk, Identity, Preallocation, Prepared, Wal};
 
 const PAYLOAD_BYTES: usize = 256;
 const SECTOR: usize = 512;
@@ -103,7 +103,7 @@ impl Driven {
         let disk = FileDisk::open(folder).expect("a new folder");
         let configuration = Configuration::of_voters([NodeId(1)]);
         let identity = Identity { member: 1, ..Identity::default() };
-        let options = wal::Options::default();
+        let options = jangada_wal::Options::default();
         let (wal, _) = Wal::create(disk.clone(), options, identity, configuration.clone())
             .expect("a log in a new folder");
         let (preallocations, to_run) = mpsc::channel::<Preallocation>();

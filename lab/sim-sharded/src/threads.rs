@@ -189,11 +189,11 @@ impl HostIo for SimIo<'_> {
 
     fn recovery(&mut self, report: RecoveryReport) {
         let (world, host) = (&mut *self.world, self.host);
-        let RecoveryReport::RolledBack { witness } = report else { return };
+        let RecoveryReport::RolledBack { reporter } = report else { return };
         world.journal.count("rollbacks noticed");
-        world.journal.note(host, format_args!("learns from {witness} that its disk is old"));
+        world.journal.note(host, format_args!("learns from {reporter} that its disk is old"));
         if world.checker.damaged != Some(host) {
-            let seen = format!("host {witness} makes host {host} recover");
+            let seen = format!("host {reporter} makes host {host} recover");
             world.checker.fail(Some(GroupId::ROOT), "only a copy is taken for one", seen);
         }
     }
