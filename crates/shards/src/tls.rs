@@ -97,7 +97,7 @@ impl HostTls for HostCertificates {
         // forwards.
         let name = self.client.own.common_name()?;
         if AccessRole::of(Some(&name)) != AccessRole::Host {
-            return Err(HostStartError::Config(ConfigError::Invalid(format!(
+            return Err(HostStartError::Config(ConfigError::invalid(format!(
                 "the host's client certificate {} has the common name {name:?}; use one whose name \
                  begins with {:?}",
                 self.client.own.certificate.display(),

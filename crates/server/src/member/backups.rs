@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use bytes::{Bytes, BytesMut};
-use jangada::entry::EntryBuilder;
+use jangada_entry::EntryBuilder;
 use jangada_etcd::etcd_file::{StoreState, test_restore};
 use jangada_kv::{COMMAND_VERSION, Command};
 use jangada_ops::TokioRuntime;

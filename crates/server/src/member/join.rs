@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use jangada::net::{
+use jangada::raw::{InitialClusterState, MemberAddress};
+use jangada_net::{
     MemberInfo, MemberList, MemberListError, Presence, Security, fetch_member_list, presence,
 };
-use jangada::raw::{InitialClusterState, MemberAddress};
-use jangada::wal::Identity;
 use jangada_ops::joining::Start;
+use jangada_wal::Identity;
 
 use super::{RunError, start, texts};
 use crate::config::cluster::{remove_equivalent, same_addresses};
@@ -252,7 +252,7 @@ fn without_all<'a>(named: &[&'a Url], urls: &[Url]) -> Option<Vec<&'a Url>> {
 #[cfg(test)]
 mod tests {
     use jangada::NodeId;
-    use jangada::net::handshake::PublicKey;
+    use jangada_net::handshake::PublicKey;
 
     use super::*;
     use crate::config::Invocation;

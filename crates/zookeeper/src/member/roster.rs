@@ -23,7 +23,6 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use jangada::NodeId;
-use jangada::net::ConfigurationTag;
 use jangada::raw::{CatchUp, Configuration, MemberChange, Status};
 use jangada_ops::joining::{Declared, Occupant, VisitResponse, VisitTransport};
 use jangada_ops::membership::{Connection, Member};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::net::{MemberList, PeerListener};
+use jangada_net::{MemberList, PeerListener};
 use jangada_ops::joining::{
     Arrival, EventKind, Joiner, LocalData, OtherCluster, Source, Start, VisitHandler,
 };
