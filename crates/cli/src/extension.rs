@@ -14,6 +14,8 @@ pub use crate::arguments::{Client, Format};
 pub use crate::client::access::Access;
 use crate::cluster_file::ClusterFile;
 pub use crate::failure::Failure;
+use crate::help;
+pub use crate::help::ShownOptions;
 pub use crate::output::{print_json, print_table};
 
 /// Further commands, as an enum that derives [`Subcommand`]. The enum must have no doc comment of
@@ -22,6 +24,9 @@ pub trait Extension: Subcommand {
     /// Whether the command connects to a cluster. If so, the user is asked for a missing password,
     /// and the endpoints are looked up in DNS, before the command runs.
     fn asks_a_cluster(&self) -> bool;
+
+    /// The global options that apply to the command at `path`, such as `["bench", "put"]`.
+    fn shown_options(path: &[&str]) -> ShownOptions;
 
     /// Runs the command with the global options in `client`.
     ///
@@ -33,7 +38,26 @@ pub trait Extension: Subcommand {
 
 /// The syntax of the whole program: the commands of `jangada`, followed by those of `E`.
 pub fn syntax<E: Extension>() -> clap::Command {
-    E::augment_subcommands(Arguments::command())
+    help::lay_out::<E>(E::augment_subcommands(Arguments::command()))
+}
+
+/// The commands that `jangada --help` would leave out, because they are in none of its groups. A
+/// program's tests demand that there are none.
+pub fn ungrouped_commands<E: Extension>() -> Vec<String> {
+    help::ungrouped_commands(&syntax::<E>())
+}
+
+/// The output of `--help` for the command at `path`, for a program's tests. It is empty for a
+/// command that prints its help itself.
+pub fn help_of<E: Extension>(path: &[&str]) -> String {
+    render_help(syntax::<E>(), path)
+}
+
+fn render_help(program: clap::Command, path: &[&str]) -> String {
+    match program.try_get_matches_from([&["jangada"], path, &["--help"]].concat()) {
+        Ok(_) => String::new(),
+        Err(help) => help.to_string(),
+    }
 }
 
 /// The lines of all help texts that are wider than a terminal of 80 columns, each with its command.
@@ -41,14 +65,15 @@ pub fn syntax<E: Extension>() -> clap::Command {
 pub fn wide_help_lines<E: Extension>() -> Vec<String> {
     let program = syntax::<E>();
     let mut found = Vec::new();
-    let mut commands = vec![(vec!["jangada"], &program)];
+    let mut commands = vec![(Vec::new(), &program)];
     while let Some((path, command)) = commands.pop() {
-        let words = path.iter().copied().chain(["--help"]);
-        if let Err(help) = program.clone().try_get_matches_from(words) {
-            let help = help.to_string();
-            let wide = help.lines().filter(|line| line.chars().count() > 80);
-            found.extend(wide.map(|line| format!("{path:?}: {line}")));
-        }
+        // The examples must fit as they are written, because clap would break them at any space.
+        let examples = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let rendered = render_help(program.clone(), &path);
+        let lines = rendered.lines().chain(examples.lines());
+        let wide = lines.filter(|line| line.chars().count() > help::WIDTH);
+        found.extend(wide.map(|line| format!("{path:?}: {line}")));
+
         let subcommands = command.get_subcommands();
         commands.extend(subcommands.map(|next| ([&path[..], &[next.get_name()]].concat(), next)));
     }

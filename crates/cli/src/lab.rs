@@ -7,19 +7,19 @@ use std::process::Command;
 
 use clap::{Args, Subcommand};
 
-use crate::extension::{Client, Extension, Failure};
+use crate::extension::{Client, Extension, Failure, ShownOptions};
 
 const PROGRAM: &str = "jangada-lab";
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Forwarded {
-    /// Benchmark a cluster, of Jangada or of etcd.
+    /// Benchmark a cluster of Jangada or etcd.
     #[command(disable_help_flag = true)]
     Bench(AnyWords),
-    /// Simulate clusters on disks, networks and clocks that fail.
+    /// Test simulated clusters with failing disks, networks and clocks.
     #[command(disable_help_flag = true)]
     Sim(AnyWords),
-    /// Watch Raft in a browser, and break it.
+    /// Watch Raft at work in a browser, and inject faults.
     #[command(disable_help_flag = true)]
     Play(AnyWords),
 }
@@ -34,6 +34,10 @@ pub(crate) struct AnyWords {
 impl Extension for Forwarded {
     fn asks_a_cluster(&self) -> bool {
         false
+    }
+
+    fn shown_options(_: &[&str]) -> ShownOptions {
+        ShownOptions::NONE
     }
 
     /// Replaces this process, so that signals and the exit status need no passing on.

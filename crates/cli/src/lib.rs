@@ -24,6 +24,7 @@ mod etcdctl;
 pub mod extension;
 mod failure;
 mod go;
+mod help;
 mod lab;
 mod server;
 mod signals;
@@ -87,10 +88,11 @@ fn run<E: Extension>(program: &OsString, words: Vec<OsString>) -> Result<(), Fai
 }
 
 /// Turns `help sim faults` into `sim faults --help`, because only the program that runs a command
-/// of `E` knows its options and subcommands.
+/// of `E` knows its options and subcommands. Likewise, only the server knows its flags.
 fn with_help_as_a_flag<E: Extension>(mut words: Vec<OsString>) -> Vec<OsString> {
     let topic = words.get(1).and_then(|word| word.to_str());
-    if topic.is_some_and(E::has_subcommand) && words[0] == "help" {
+    let has_own_help = topic.is_some_and(|name| name == "server" || E::has_subcommand(name));
+    if has_own_help && words[0] == "help" {
         words.remove(0);
         words.push("--help".into());
     }
@@ -201,12 +203,13 @@ mod tests {
     }
 
     #[test]
-    fn help_on_a_command_of_the_lab_is_left_to_that_command() {
+    fn help_on_the_server_or_a_command_of_the_lab_is_left_to_that_command() {
         let rewritten = |line: &str| {
             let words = line.split_whitespace().map(OsString::from).collect();
             with_help_as_a_flag::<lab::Forwarded>(words).join(std::ffi::OsStr::new(" "))
         };
         assert_eq!(rewritten("help sim faults"), "sim faults --help");
+        assert_eq!(rewritten("help server"), "server --help");
         for unchanged in ["", "help", "help put", "get sim"] {
             assert_eq!(rewritten(unchanged), unchanged);
         }

@@ -6,6 +6,22 @@ use jangada_bench::measure::Output;
 use jangada_bench::{Access, Bench, BenchError, CommandLine, Target};
 use jangada_cli::extension::{self, Client, Failure, Format};
 
+/// The benchmarks that can measure the cluster at `--endpoints`. The others start their own.
+pub(crate) const OF_A_RUNNING_CLUSTER: &[&str] = &[
+    "put",
+    "get",
+    "txn",
+    "mixed",
+    "range",
+    "keep-alive",
+    "kubernetes",
+    "failover",
+    "watch",
+    "connections",
+    "hostile",
+    "leases",
+];
+
 pub(crate) fn run(options: &Client, bench: &Bench) -> Result<(), Failure> {
     bench.run(&GlobalOptions(options)).map_err(|error| match error {
         BenchError::Option { problem } => Failure::Usage(problem),

@@ -10,7 +10,7 @@ mod sim;
 
 use std::process::ExitCode;
 
-use jangada_cli::extension::{Client, Extension, Failure};
+use jangada_cli::extension::{Client, Extension, Failure, ShownOptions};
 
 use arguments::Command;
 
@@ -21,6 +21,14 @@ fn main() -> ExitCode {
 impl Extension for Command {
     fn asks_a_cluster(&self) -> bool {
         matches!(self, Command::Bench(_))
+    }
+
+    fn shown_options(path: &[&str]) -> ShownOptions {
+        match path {
+            ["play"] => ShownOptions::NONE,
+            ["bench", name] if bench::OF_A_RUNNING_CLUSTER.contains(name) => ShownOptions::All,
+            _ => ShownOptions::OUTPUT,
+        }
     }
 
     fn run(&self, client: &Client) -> Result<(), Failure> {

@@ -12,6 +12,11 @@ fn help(folder: &Path, words: &[&str], last: &str) -> String {
     printed(command)
 }
 
+/// Jangada's help, with each flag on one line. A long description has a line of its own there.
+fn own_help(folder: &Path, words: &[&str], last: &str) -> String {
+    help(folder, words, last).replace("\n          ", "  ")
+}
+
 /// The indented names under the headings of commands.
 fn commands_in(help: &str) -> BTreeSet<&str> {
     let lists = help.split("\n\n").filter_map(|section| section.split_once('\n'));
@@ -32,10 +37,10 @@ fn flags_in(help: &str) -> BTreeSet<(&str, Option<&str>)> {
 
 /// Returns the number of commands and flags that it has compared.
 fn compare(theirs: &Path, ours: &Path, words: &[&str]) -> usize {
-    let (expected, found) = (help(theirs, words, "--help"), help(ours, words, "--help"));
+    let (expected, found) = (help(theirs, words, "--help"), own_help(ours, words, "--help"));
     assert!(found.contains(&format!("Usage:\n  {} ", words.join(" "))), "{words:?}: {found}");
     // The real etcdutl repeats the flags of the program in the help of each command.
-    let global = help(ours, &words[..1], "--help");
+    let global = own_help(ours, &words[..1], "--help");
     let found_flags = &flags_in(&found) | &flags_in(&global);
     for (flag, default) in flags_in(&expected) {
         let own = found_flags.iter().find(|(own, _)| *own == flag);
@@ -58,8 +63,8 @@ mod nightly {
         let (theirs, ours) = (originals().0, links_in(home.path()));
         assert!(compare(&theirs, &ours, &["etcdctl"]) > 180, "the walk has missed commands");
         assert!(compare(&theirs, &ours, &["etcdutl"]) > 30, "the walk has missed commands");
-        let options = |folder| help(folder, &["etcdctl"], "options");
-        let (expected, found) = (options(&theirs), options(&ours));
+        let expected = help(&theirs, &["etcdctl"], "options");
+        let found = own_help(&ours, &["etcdctl"], "options");
         assert!(flags_in(&expected).len() > 20);
         assert_eq!(flags_in(&found), flags_in(&expected));
     }

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Args, Clone, Default)]
 pub(crate) struct Login {
-    /// User; asks for a missing password
+    /// User to log in as. Without a password, the command prompts for it
     #[arg(long, global = true, value_name = "NAME[:PASSWORD]",
           help_heading = super::CONNECTION, display_order = super::GLOBAL_ORDER)]
     user: Option<String>,
@@ -118,7 +118,7 @@ pub(crate) struct User {
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum UserCommand {
-    /// Add a user. Asks for the password.
+    /// Add a user.
     #[command(after_help = "\
 Examples:
   jangada user add alice
@@ -141,7 +141,7 @@ Example:
 Example:
   jangada user list")]
     List,
-    /// Change a user's password. Asks for it.
+    /// Change a user's password.
     #[command(after_help = "\
 Examples:
   jangada user passwd alice
@@ -161,13 +161,13 @@ Example:
 
 #[derive(Args, Clone)]
 pub(crate) struct UserAdd {
-    /// User name; other users of this machine may see the password
+    /// Name of the new user. A password given here is visible to other users of this machine
     #[arg(value_name = "NAME[:PASSWORD]")]
     pub(crate) name: String,
-    /// Password
+    /// Password of the new user
     #[arg(long, value_name = "PASSWORD")]
     pub(crate) new_user_password: Option<String>,
-    /// Ask, or read stdin
+    /// Prompt for the password. If false, read it from standard input
     #[arg(long, value_name = "BOOL", hide_possible_values = true,
         num_args = 0..=1, require_equals = true, default_value_t = true,
         default_missing_value = "true", action = clap::ArgAction::Set)]
@@ -187,13 +187,13 @@ impl std::fmt::Debug for UserAdd {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct UserName {
-    /// The user
+    /// Name of the user
     pub(crate) name: String,
 }
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct UserGet {
-    /// The user
+    /// Name of the user
     pub(crate) name: String,
     /// Also show the permissions of the user's roles
     #[arg(long)]
@@ -202,9 +202,9 @@ pub(crate) struct UserGet {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Passwd {
-    /// The user
+    /// Name of the user
     pub(crate) name: String,
-    /// Ask, or read stdin
+    /// Prompt for the password. If false, read it from standard input
     #[arg(long, value_name = "BOOL", hide_possible_values = true,
         num_args = 0..=1, require_equals = true, default_value_t = true,
         default_missing_value = "true", action = clap::ArgAction::Set)]
@@ -213,9 +213,9 @@ pub(crate) struct Passwd {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct UserRole {
-    /// The user
+    /// Name of the user
     pub(crate) name: String,
-    /// The role
+    /// Name of the role
     pub(crate) role: String,
 }
 
@@ -263,7 +263,7 @@ Example:
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RoleName {
-    /// The role
+    /// Name of the role
     pub(crate) role: String,
 }
 
@@ -280,9 +280,9 @@ pub(crate) enum PermissionKind {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GrantPermission {
-    /// The role
+    /// Name of the role
     pub(crate) role: String,
-    /// read, write or readwrite
+    /// The permission: read, write or readwrite
     #[arg(value_enum, ignore_case = true, hide_possible_values = true)]
     pub(crate) kind: PermissionKind,
     #[command(flatten)]
@@ -291,7 +291,7 @@ pub(crate) struct GrantPermission {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RevokePermission {
-    /// The role
+    /// Name of the role
     pub(crate) role: String,
     #[command(flatten)]
     pub(crate) keys: PermittedKeys,
@@ -299,14 +299,14 @@ pub(crate) struct RevokePermission {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PermittedKeys {
-    /// The key, or the first of a range
+    /// The key, or the first key of a range
     pub(crate) key: OsString,
-    /// End of the range (exclusive)
+    /// The end of the range, which is not included
     pub(crate) range_end: Option<OsString>,
-    /// All keys with this prefix
+    /// Select all keys that begin with KEY
     #[arg(long)]
     pub(crate) prefix: bool,
-    /// This key and all after it
+    /// Select KEY and all keys that sort after it
     #[arg(long)]
     pub(crate) from_key: bool,
 }

@@ -14,13 +14,13 @@ Examples:
 
 Members and clients never need ca-key.pem and peer-ca-key.pem. Keep them safe.")]
 pub(crate) struct Cert {
-    /// Directory of all files
+    /// Directory for all certificates and keys
     #[arg(long, global = true, default_value = "certs")]
     pub(crate) dir: PathBuf,
-    /// Validity [default: 365, for a CA 3650]
+    /// Days for which a certificate is valid [default: 365, or 3650 for a CA]
     #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) days: Option<u16>,
-    /// Replace the certificates and keep their keys
+    /// Replace existing certificates, and keep their private keys
     #[arg(long, global = true)]
     pub(crate) renew: bool,
     #[command(subcommand)]
@@ -45,7 +45,7 @@ The server certificate is also valid for localhost, 127.0.0.1 and ::1.")]
     Member {
         /// The member's name
         name: String,
-        /// DNS names and IP addresses in the member's URLs
+        /// DNS names and IP addresses in the member's URLs, separated by commas
         #[arg(long, required = true, value_delimiter = ',', value_name = "LIST")]
         hosts: Vec<String>,
     },

@@ -7,19 +7,19 @@ use jangada_server::config::discovery::Discovery;
 
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Discover {
-    /// Find the endpoints in SRV records
+    /// Find the endpoints in the DNS SRV records of this domain
     #[arg(long, short = 'd', global = true, value_name = "DOMAIN",
           help_heading = super::DNS, display_order = super::GLOBAL_ORDER)]
     discovery_srv: Option<String>,
-    /// Use records of _etcd-client-NAME._tcp
+    /// Use the SRV records of _etcd-client-NAME._tcp, for a domain with several clusters
     #[arg(long, global = true, value_name = "NAME",
           help_heading = super::DNS, display_order = super::GLOBAL_ORDER)]
     discovery_srv_name: Option<String>,
-    /// DNS server [default: the system's]
+    /// DNS server to ask for the SRV records [default: the system's]
     #[arg(long, global = true, value_name = "IP:PORT",
           help_heading = super::DNS, display_order = super::GLOBAL_ORDER)]
     discovery_srv_resolver: Option<SocketAddr>,
-    /// Allow plain text [default: true]
+    /// Also use discovered endpoints that have no TLS [default: true]
     #[arg(long, global = true, value_name = "BOOL", hide_possible_values = true,
           help_heading = super::DNS, display_order = super::GLOBAL_ORDER,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]

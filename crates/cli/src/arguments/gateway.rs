@@ -17,8 +17,8 @@ gateway passes bytes on unchanged, so TLS ends at the members. It asks each
 member for /readyz, and moves the clients of one that fails. If the members
 demand a certificate, give it one with --cert and --key.
 
-Each connection takes 16 KiB and two files. Set --max-connections below a
-member's limit, so that one client address cannot take all connections.";
+Each connection takes 16 KiB and two file descriptors. Set --max-connections
+below a member's limit, so that one client address cannot take all connections.";
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Gateway {
@@ -29,16 +29,17 @@ pub(crate) enum Gateway {
 
 #[derive(Args, Debug)]
 pub(crate) struct GatewayStart {
-    /// Own address
+    /// Address and port on which the gateway accepts clients
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
     pub(crate) listen_addr: String,
     /// etcd's time to avoid a failed member. This gateway asks the member instead.
     #[arg(long, hide = true, value_parser = duration)]
     retry_delay: Option<Duration>,
-    /// Most connections
+    /// Maximum number of client connections that are open at the same time
     #[arg(long, value_name = "N", default_value = "16384")]
     pub(crate) max_connections: NonZeroUsize,
-    /// CA that verifies the members of --discovery-srv
+    /// PEM file with the CA certificates that verify the members found by --discovery-srv [default:
+    /// the system's CA certificates]
     #[arg(long, value_name = "FILE")]
     pub(crate) trusted_ca_file: Option<PathBuf>,
 }

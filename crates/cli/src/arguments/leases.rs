@@ -22,7 +22,7 @@ Example:
 
 Keys that are put with the lease are deleted when it expires.")]
     Grant {
-        /// Seconds; at least 2
+        /// Time to live in seconds, at least 2
         #[arg(allow_negative_numbers = true)]
         ttl: i64,
     },
@@ -44,7 +44,7 @@ The exit status is 1 if there is no such lease."
     Timetolive {
         #[command(flatten)]
         lease: LeaseId,
-        /// Also show the keys
+        /// Also show the keys that are attached to the lease
         #[arg(long)]
         keys: bool,
     },
@@ -64,7 +64,7 @@ for its TTL.")]
     KeepAlive {
         #[command(flatten)]
         lease: LeaseId,
-        /// Renew it only once
+        /// Renew the lease once, and exit
         #[arg(long)]
         once: bool,
     },
@@ -84,8 +84,8 @@ pub(crate) struct Lock {
     /// Command to run while the lock is held
     #[arg(last = true)]
     pub(crate) command: Vec<OsString>,
-    /// Seconds until the lock expires
-    #[arg(long, default_value_t = 10)]
+    /// Seconds after which the lock is released if this process stops renewing it
+    #[arg(long, default_value_t = 10, value_name = "SECONDS")]
     pub(crate) ttl: i64,
 }
 
@@ -96,10 +96,10 @@ pub(crate) struct Elect {
     /// The value that the leader proclaims
     #[arg(required_unless_present = "listen", conflicts_with = "listen")]
     pub(crate) proposal: Option<OsString>,
-    /// Only print the leaders, until interrupted
+    /// Do not campaign, but print each leader until interrupted
     #[arg(long, short)]
     pub(crate) listen: bool,
-    /// Seconds until leadership expires
-    #[arg(long, default_value_t = 10)]
+    /// Seconds after which leadership ends if this process stops renewing it
+    #[arg(long, default_value_t = 10, value_name = "SECONDS")]
     pub(crate) ttl: i64,
 }

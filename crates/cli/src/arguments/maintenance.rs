@@ -39,17 +39,18 @@ passes through a file in TMPDIR.")]
         #[command(flatten)]
         key: BackupKey,
     },
-    /// List the backups in a folder, and what can be restored.
+    /// List the backups in a directory, and what can be restored.
     #[command(after_help = "\
 Examples:
   jangada snapshot list /var/backups/jangada
   jangada snapshot list s3://backups/prod/ -o json
 
-Each row is a full backup, with the span up to which its incremental backups
-lead. No backup is read; 'snapshot status' checks one. With the key, objects
-that were not written with it are shown as foreign.")]
+Each row is a full backup, with the last point that its incremental backups can
+restore. No backup is read; 'snapshot status' checks one. With the backup key,
+objects that were not written with that key are shown as foreign.")]
     List {
-        /// The directory or URL
+        /// The directory or URL that holds the backups
+        #[arg(value_name = "DIRECTORY")]
         folder: String,
         #[command(flatten)]
         key: BackupKey,
@@ -60,9 +61,10 @@ Examples:
   jangada snapshot status backup.db
   jangada snapshot status backup.db -o json")]
     Status {
-        /// The file or URL; the newest backup if that ends in /
+        /// The file or URL of a snapshot. If it ends in /, the newest backup in that directory
         file: PathBuf,
-        /// Revision or time
+        /// Point to which incremental backups are applied: a revision, a time such as
+        /// 2027-01-31T10:41:00Z, or newest
         #[arg(long, default_value = "newest", value_name = "MOMENT")]
         to: Moment,
         #[command(flatten)]
@@ -91,7 +93,7 @@ It is refused if the log next to it has later writes.")]
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct BackupKey {
-    /// Key file of age-keygen
+    /// File with the key that encrypts and authenticates backups, as written by age-keygen
     #[arg(long, value_name = "FILE")]
     pub(crate) backup_key_file: Option<PathBuf>,
 }
@@ -100,48 +102,49 @@ pub(crate) struct BackupKey {
 pub(crate) struct RestoreKey {
     #[command(flatten)]
     pub(crate) key: BackupKey,
-    /// Take a file the key did not write
+    /// Accept a file that was not written with the backup key
     #[arg(long, requires = "backup_key_file")]
     pub(crate) allow_unauthenticated_backup: bool,
 }
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SnapshotRestore {
-    /// The file or URL; the newest backup if that ends in /
+    /// The file or URL of a snapshot. If it ends in /, the newest backup in that directory
     pub(crate) file: PathBuf,
-    /// Revision or time
+    /// Point to which incremental backups are applied: a revision, a time such as
+    /// 2027-01-31T10:41:00Z, or newest
     #[arg(long, default_value = "newest", value_name = "MOMENT")]
     pub(crate) to: Moment,
     #[command(flatten)]
     pub(crate) key: RestoreKey,
-    /// Directory [default: NAME.etcd]
+    /// Data directory to create [default: NAME.etcd]
     #[arg(long)]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Log directory [default: in DATA_DIR]
+    /// Directory for the Raft log [default: within the data directory]
     #[arg(long)]
     pub(crate) wal_dir: Option<PathBuf>,
-    /// Member name
+    /// Name of this member in --initial-cluster
     #[arg(long, default_value = "default", requires = "initial_cluster")]
     pub(crate) name: String,
-    /// All members [default: only this one]
+    /// All initial members of the new cluster [default: only this member]
     #[arg(long, value_name = "NAME=URL,...")]
     pub(crate) initial_cluster: Option<String>,
-    /// Cluster name
+    /// Token that distinguishes the new cluster from others with the same URLs
     #[arg(long, default_value = "etcd-cluster", value_name = "TOKEN")]
     pub(crate) initial_cluster_token: String,
-    /// Peer URLs [default: from the list]
+    /// Peer URLs of this member [default: its URLs in --initial-cluster]
     #[arg(long, value_name = "URLS", requires = "initial_cluster")]
     pub(crate) initial_advertise_peer_urls: Option<String>,
     /// Accept a file without a checksum
     #[arg(long)]
     pub(crate) skip_hash_check: bool,
-    /// Revision increase
+    /// Number to add to the revision, so that clients notice the restore
     #[arg(long, default_value = "1e9", value_name = "N", value_parser = revisions)]
     pub(crate) bump_revision: u64,
-    /// Make a standby for 'migrate'
+    /// Restore a standby for 'jangada migrate', with the same revision and history
     #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted"])]
     pub(crate) standby: bool,
-    /// Accepted for etcdutl
+    /// Accepted for compatibility with etcdutl. Raising the revision always compacts the history
     #[arg(long)]
     pub(crate) mark_compacted: bool,
 }
@@ -159,7 +162,7 @@ fn revisions(text: &str) -> Result<u64, String> {
 pub(crate) struct Endpoint {
     #[command(subcommand)]
     pub(crate) command: EndpointCommand,
-    /// Show every member that the first one knows
+    /// Ask all members of the cluster, not only the endpoints
     #[arg(long, global = true)]
     pub(crate) cluster: bool,
 }
@@ -192,7 +195,7 @@ has the endpoint, the hash, its revision and its compacted revision. Compare two
 hashes only if both revisions are equal: a restart can change the second."
     )]
     Hashkv {
-        /// Last revision; 0: the newest that all have
+        /// Last revision to hash, or 0 for the newest that all endpoints have
         #[arg(long, default_value_t = 0)]
         rev: i64,
     },
@@ -200,14 +203,14 @@ hashes only if both revisions are equal: a restart can change the second."
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Defrag {
-    /// Defragment every member that the first one knows
+    /// Defragment all members of the cluster, not only the endpoints
     #[arg(long)]
     pub(crate) cluster: bool,
 }
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Completion {
-    /// The shell
+    /// The shell: bash, elvish, fish, powershell or zsh
     #[arg(hide_possible_values = true)]
     pub(crate) shell: clap_complete::Shell,
 }
@@ -241,13 +244,13 @@ afterwards.")]
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CheckPerf {
-    /// The load: s, m, l or xl
+    /// Size of the load: s, m, l or xl, as listed below
     #[arg(long, value_enum, default_value = "s", hide_possible_values = true)]
     pub(crate) load: PerfLoad,
-    /// Prefix of the keys
+    /// Prefix of the keys that the check writes
     #[arg(long, default_value = "/etcdctl-check-perf/")]
     pub(crate) prefix: String,
-    /// Duration
+    /// How long the check runs, such as 20s or 5m
     #[arg(long, default_value = "60s", value_parser = super::duration)]
     pub(crate) duration: Duration,
 }

@@ -54,13 +54,13 @@ Example:
 pub(crate) struct MemberAdd {
     /// Name of the new member
     pub(crate) name: String,
-    /// Its peer URLs
+    /// Peer URLs of the new member, separated by commas
     #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
     pub(crate) peer_urls: Vec<String>,
-    /// Add it as a learner, which does not vote
+    /// Add the member as a learner, which does not vote
     #[arg(long)]
     pub(crate) learner: bool,
-    /// Count it as a voter before it has caught up
+    /// Count the member as a voter at once, before it has caught up
     #[arg(long, conflicts_with = "learner")]
     pub(crate) at_once: bool,
 }
@@ -75,7 +75,7 @@ pub(crate) struct MemberRef {
 pub(crate) struct MemberUpdate {
     /// Name or ID of the member
     pub(crate) member: String,
-    /// Its new peer URLs
+    /// New peer URLs of the member, separated by commas
     #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
     pub(crate) peer_urls: Vec<String>,
 }

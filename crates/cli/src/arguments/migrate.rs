@@ -25,37 +25,37 @@ source accepts writes again. After a crash, run --finish again, or --undo.";
 
 #[derive(Args, Clone)]
 pub(crate) struct Migrate {
-    /// Members of the source, as host:port,...
+    /// Client addresses of the source cluster, as host:port, separated by commas
     #[arg(long, required = true, value_delimiter = ',', value_name = "LIST")]
     from: Vec<String>,
-    /// Freeze the source and open the target
+    /// Finish the migration: stop writes at the source, and open the target to clients
     #[arg(long)]
     pub(crate) finish: bool,
-    /// Unfreeze, unless the target is open
+    /// Let the source accept writes again, unless the target is already open
     #[arg(long, conflicts_with = "finish")]
     pub(crate) undo: bool,
-    /// Longest freeze
+    /// Maximum time for which --finish may stop writes, such as 10s or 1m
     #[arg(long, default_value = "10s", value_parser = duration, value_name = "TIME")]
     pub(crate) max_pause: Duration,
-    /// Interval of the output
+    /// Time between two progress reports
     #[arg(long, default_value = "5s", value_parser = duration, value_name = "TIME")]
     pub(crate) every: Duration,
-    /// Interval of comparisons
+    /// Time between two comparisons of the source and the target
     #[arg(long, default_value = "1m", value_parser = duration, value_name = "TIME")]
     pub(crate) compare_every: Duration,
     /// Compare key by key, not by hashes
     #[arg(long)]
     pub(crate) compare_keys: bool,
-    /// CA certificates of the source, in PEM
+    /// PEM file with the CA certificates that verify the source
     #[arg(long, value_name = "FILE")]
     from_cacert: Option<PathBuf>,
-    /// Client certificate for the source
+    /// PEM file with the client certificate for the source
     #[arg(long, value_name = "FILE", requires = "from_key")]
     from_cert: Option<PathBuf>,
-    /// Private key of --from-cert
+    /// PEM file with the private key of --from-cert
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
-    /// User at the source [default: --user]
+    /// User to log in as at the source [default: that of --user]
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     from_user: Option<String>,
 }

@@ -26,27 +26,27 @@ to continue with.";
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MakeMirror {
-    /// Members of the destination, as host:port,...
+    /// Client addresses of the destination cluster, as host:port, separated by commas
     #[arg(required = true, num_args = 1, value_delimiter = ',')]
     pub(crate) destination: Vec<String>,
     /// Copy only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) prefix: OsString,
-    /// Replacement for --prefix
+    /// Prefix that replaces --prefix in the keys at the destination
     #[arg(long, value_name = "PREFIX")]
     pub(crate) dest_prefix: Option<OsString>,
-    /// Remove --prefix at the destination
+    /// Remove --prefix from the keys at the destination
     #[arg(long, conflicts_with = "dest_prefix")]
     pub(crate) no_dest_prefix: bool,
-    /// First revision to follow
+    /// Copy only the changes from this revision on, or 0 to copy all keys first
     #[arg(long, default_value_t = 0)]
     pub(crate) rev: i64,
-    /// Changes per transaction
+    /// Maximum number of changes in one transaction at the destination
     #[arg(long, value_name = "N", default_value_t = 128,
           value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) max_txn_ops: u32,
-    /// Interval of the output
-    #[arg(long, default_value = "30s", value_parser = duration)]
+    /// Time between two progress reports, such as 30s or 5m
+    #[arg(long, default_value = "30s", value_parser = duration, value_name = "TIME")]
     pub(crate) every: Duration,
     #[command(flatten)]
     secured: DestinationTls,
@@ -73,19 +73,20 @@ impl MakeMirror {
 
 #[derive(Args, Clone, Debug)]
 struct DestinationTls {
-    /// CA certificates, in PEM
+    /// PEM file with the CA certificates that verify the destination [default: the system's CA
+    /// certificates]
     #[arg(id = "dest-cacert", long = "dest-cacert", value_name = "FILE")]
     cacert: Option<PathBuf>,
-    /// Client certificate, in PEM
+    /// PEM file with the client certificate for the destination
     #[arg(id = "dest-cert", long = "dest-cert", value_name = "FILE")]
     cert: Option<PathBuf>,
-    /// Private key of --dest-cert, in PEM
+    /// PEM file with the private key of --dest-cert
     #[arg(id = "dest-key", long = "dest-key", value_name = "FILE")]
     key: Option<PathBuf>,
-    /// Do not verify its certificates
+    /// Do not verify the destination's certificates
     #[arg(id = "dest-insecure-skip-tls-verify", long = "dest-insecure-skip-tls-verify")]
     skip_verify: bool,
-    /// Allow no TLS [default: true]
+    /// If false, use TLS for the destination even if no certificate is given [default: true]
     #[arg(id = "dest-insecure-transport", long = "dest-insecure-transport", num_args = 0..=1,
         value_name = "BOOL", hide_possible_values = true,
         require_equals = true, default_missing_value = "true")]
@@ -94,7 +95,7 @@ struct DestinationTls {
 
 #[derive(Args, Clone)]
 struct DestinationLogin {
-    /// User; asks for a missing password
+    /// User to log in as at the destination. Without a password, the command prompts for it
     #[arg(id = "dest-user", long = "dest-user", value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
     /// Password of --dest-user

@@ -81,18 +81,21 @@ impl Command {
 }
 
 const AFTER_HELP: &str = "\
-Exit status: 0 success, 1 failure, 2 wrong command line.
-
 Examples:
   jangada dev                               start three members on this machine
   jangada put greeting hello
   jangada get greeting
-  jangada status
+  jangada --endpoints 10.0.0.1:2379 status
   jangada server --name a --data-dir data   run one server
 
-If the binary is named etcd, or the first flag is one of the server's, it runs
-the server. Connection options can also be set by variables: --endpoints by
-JANGADA_ENDPOINTS or ETCDCTL_ENDPOINTS, and so on.";
+'jangada COMMAND --help' or 'jangada help COMMAND' shows a command's options.
+As in etcdctl, --endpoints and the other connection options may also precede the
+command, or come from variables such as JANGADA_ENDPOINTS or ETCDCTL_ENDPOINTS.
+
+Through a link named etcd, etcdctl, etcdutl or zkServer.sh, this program stands
+in for that one. It also runs the server if the first flag is a server's flag.
+
+The exit status is 0 for success, 1 for a failure, and 2 for a usage error.";
 
 /// The heading of the connection options.
 pub(crate) const CONNECTION: &str = "Connection options";
@@ -103,7 +106,9 @@ pub(crate) const DNS: &str = "DNS discovery options";
 /// The position of global options in the help text: after the command's own, and before --help.
 pub(crate) const GLOBAL_ORDER: usize = 900;
 
-/// Replicated key-value store with the etcd v3 API.
+/// Jangada is a Raft consensus system in Rust: a server with the APIs of etcd, Consul and
+/// ZooKeeper, on which Kubernetes, Vault and Kafka run unchanged, a library that replicates your
+/// own state machine, and a simulator that tests both.
 #[derive(Parser, Debug)]
 #[command(name = "jangada", after_help = AFTER_HELP, arg_required_else_help = true)]
 pub(crate) struct Arguments {
@@ -113,19 +118,19 @@ pub(crate) struct Arguments {
     pub(crate) command: Command,
 }
 
-/// The options that every command has: the cluster, the credentials and the form of the output.
+/// The options that every command accepts: the cluster, the credentials and the form of the output.
 #[derive(Args, Clone, Debug)]
 #[command(about = None, long_about = None)]
 pub struct Client {
-    /// Members [default: 127.0.0.1:2379]
+    /// Client addresses or URLs of the members, separated by commas [default: 127.0.0.1:2379]
     #[arg(long, global = true, value_delimiter = ',', value_name = "LIST",
           help_heading = CONNECTION, display_order = GLOBAL_ORDER - 1)]
     pub(crate) endpoints: Vec<String>,
-    /// Output: simple, table or json
+    /// Output format: simple, table or json [default: simple]
     #[arg(long, short, alias = "write-out", short_alias = 'w', global = true, value_enum,
           value_name = "FORMAT", hide_possible_values = true, display_order = GLOBAL_ORDER)]
     pub output: Option<Format>,
-    /// Time limit
+    /// How long to wait for the cluster's response, such as 300ms or 1m
     #[arg(
         long,
         alias = "command-timeout",
@@ -228,7 +233,7 @@ pub enum Format {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Run one member, with etcd's flags (see 'jangada server --help').
+    /// Run one member of a cluster, with etcd's flags.
     #[command(disable_help_flag = true)]
     Server {
         /// etcd's flags.
@@ -253,7 +258,7 @@ Through a link named zkServer.sh, the program takes the commands of that
 script: start, start-foreground, stop, restart, status and version."
     )]
     ZooKeeper(ZooKeeper),
-    /// Serve Consul's API on this host, and run the host's checks.
+    /// Serve Consul's API on this host, and run its health checks.
     Agent(Agent),
     /// Run a durable cluster on this machine, to try things out.
     #[command(after_help = "\
@@ -267,9 +272,9 @@ Examples:
 Members listen on 127.0.0.1. The first has the ports 2379 (clients) and 2380
 (peers), the second 22379 and 22380, the third 32379 and 32380, and so on.
 With --consul the first also has 8500 (HTTP) and 8600 (DNS), the second 28500
-and 28600, and so on. Another --base-port moves these by as much.
+and 28600, and so on. --base-port shifts all of these ports.
 With --zookeeper the first has 2181 (clients), 2182 and 2183 (peers) and 2184
-(page and metrics), the second 22181 to 22184, and so on.
+(web UI and metrics), the second 22181 to 22184, and so on.
 Ctrl-C stops all members. Their data stays for the next run.")]
     Dev(Dev),
     /// Write a key.
@@ -299,7 +304,7 @@ Examples:
   jangada del services/ --prefix --prev-kv"
     )]
     Del(Del),
-    /// Print changes of keys, or run a program for each.
+    /// Print changes of keys, or run a program for each change.
     #[command(after_help = WATCH_AFTER_HELP)]
     Watch(Watch),
     /// Run a transaction from standard input.
@@ -350,7 +355,7 @@ lock, compare the revision in a transaction:
 
   create(\"migrations/694d8c0cf1e4a2b3\") = \"42\"")]
     Lock(Lock),
-    /// Campaign and lead until interrupted, or show the leader.
+    /// Take part in a leader election, or show its leader.
     #[command(after_help = "\
 Examples:
   jangada elect scheduler host-a     print key, value and revision once elected
@@ -382,7 +387,7 @@ Example:
     Role(Role),
     /// Save, check and restore snapshots.
     Snapshot(SnapshotFile),
-    /// Move from a running etcd, or back, with every revision.
+    /// Migrate from a running etcd, or back, with every revision.
     #[command(after_help = MIGRATE_AFTER_HELP)]
     Migrate(Migrate),
     /// Copy keys to another cluster, and keep them up to date.
@@ -391,24 +396,24 @@ Example:
     /// Run a TCP proxy in front of the members.
     #[command(subcommand)]
     Gateway(Gateway),
-    /// Serve a member's web page here, with your certificate.
+    /// Open a member's web UI with your client certificate.
     #[command(after_help = "\
 Example:
   jangada ui --endpoints https://10.0.0.1:2379 \\
     --cacert ca.crt --cert client.crt --key client.key
 
-A member that demands client certificates shuts a browser out. This command
-prints a local address at which the page works. Whoever knows the address sees
-what the certificate may see, until the command ends.")]
+A browser cannot open the web UI of a member that requires client certificates.
+This command prints a local address at which the web UI works. Whoever knows the
+address sees what the certificate may see, until the command ends.")]
     Ui(Ui),
     /// Show the health, status or hash of each endpoint.
     Endpoint(Endpoint),
-    /// Release unused space; members also do this by themselves.
+    /// Release the unused disk space of members.
     #[command(after_help = "\
 Example:
   jangada defrag --cluster
 
-Members keep serving meanwhile.")]
+Members also do this automatically, and keep serving meanwhile.")]
     Defrag(Defrag),
     /// Check the performance of the cluster.
     Check(ClusterCheck),
@@ -431,7 +436,7 @@ Examples:
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Ui {
-    /// Port on 127.0.0.1; 0 for any free one
+    /// Port to listen on at 127.0.0.1, or 0 for any free port
     #[arg(long, default_value_t = 0)]
     pub(crate) port: u16,
 }
@@ -444,50 +449,52 @@ pub(crate) struct Dev {
     /// Also serve Consul's HTTP API and DNS
     #[arg(long, conflicts_with = "zookeeper")]
     pub(crate) consul: bool,
-    /// Directory for all data
+    /// Directory for the data of all members [default: jangada-dev, or jangada-dev-zookeeper with
+    /// --zookeeper]
     #[arg(
         long,
         default_value = "jangada-dev",
+        hide_default_value = true,
         default_value_if("zookeeper", "true", "jangada-dev-zookeeper")
     )]
     pub(crate) dir: PathBuf,
-    /// Number of members
+    /// Number of members, from 1 to 6
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=6))]
     pub(crate) members: u16,
-    /// Delete the data of the last run
+    /// Delete the data of the last run before starting
     #[arg(long)]
     pub(crate) fresh: bool,
-    /// The first member's client port
-    #[arg(long, default_value_t = 2379, default_value_if("zookeeper", "true", "2181"))]
+    /// Client port of the first member [default: 2379, or 2181 with --zookeeper]
+    #[arg(
+        long,
+        default_value_t = 2379,
+        default_value_if("zookeeper", "true", "2181"),
+        value_name = "PORT",
+        hide_default_value = true
+    )]
     pub(crate) base_port: u16,
 }
 
-/// Hidden copies of the global options, for a command to which they mean nothing. A command does
-/// not inherit an option that it has itself.
-fn hidden_global_options() -> Vec<clap::Arg> {
-    let client = Client::augment_args(clap::Command::new("client"));
-    client.get_arguments().map(|option| option.clone().hide(true)).collect()
-}
-
 #[derive(Args, Clone, Debug)]
-#[command(args = hidden_global_options())]
 pub(crate) struct ZooKeeper {
     /// ZooKeeper's configuration file
     #[arg(value_name = "ZOO_CFG")]
     pub(crate) config: PathBuf,
-    /// Begin with this backup, or a folder's last
+    /// Bootstrap a new ensemble from this backup, or from the newest backup in this directory
     #[arg(long, value_name = "URL")]
     pub(crate) restore_from: Option<String>,
-    /// Take a file that the key did not write
+    /// Let --restore-from accept a file that was not written with the backup key
     #[arg(long, requires = "restore_from")]
     pub(crate) allow_unauthenticated_backup: bool,
-    /// Go on alone, once a majority is lost
+    /// Force a recovery after a majority is lost for good: this server continues as the only
+    /// member. Use it on one server, for one start
     #[arg(long)]
     pub(crate) force_new_cluster: bool,
-    /// Stop the ensemble, to go back to ZooKeeper
+    /// Stop the ensemble and write its data in ZooKeeper's format, so that ZooKeeper can take over
+    /// again
     #[arg(long, conflicts_with_all = ["restore_from", "force_new_cluster"])]
     pub(crate) hand_back: bool,
-    /// Also log why connections end
+    /// Also log why each connection ends
     #[arg(long)]
     pub(crate) verbose: bool,
 }
@@ -498,8 +505,8 @@ pub(crate) struct Put {
     pub(crate) key: OsString,
     /// The value [default: standard input]
     pub(crate) value: Option<OsString>,
-    /// ID of the lease to attach
-    #[arg(long, value_parser = hexadecimal)]
+    /// Attach the key to the lease with this hexadecimal ID
+    #[arg(long, value_parser = hexadecimal, value_name = "ID")]
     pub(crate) lease: Option<i64>,
     /// Print the previous value
     #[arg(long)]
@@ -507,33 +514,33 @@ pub(crate) struct Put {
     /// Keep the value, and change only the lease
     #[arg(long)]
     pub(crate) ignore_value: bool,
-    /// Keep the lease
+    /// Keep the key's current lease
     #[arg(long)]
     pub(crate) ignore_lease: bool,
 }
 
 #[derive(Args, Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Get {
-    /// The key, or the first of a range
+    /// The key, or the first key of a range
     pub(crate) key: OsString,
-    /// End of the range (exclusive)
+    /// The end of the range, which is not included
     pub(crate) range_end: Option<OsString>,
-    /// All keys with this prefix
+    /// Select all keys that begin with KEY
     #[arg(long)]
     pub(crate) prefix: bool,
-    /// This key and all after it
+    /// Select KEY and all keys that sort after it
     #[arg(long)]
     pub(crate) from_key: bool,
-    /// Maximum number of keys; 0 for all
+    /// Maximum number of keys to read, or 0 for no limit
     #[arg(long, default_value_t = 0)]
     pub(crate) limit: i64,
-    /// Revision to read; 0 for the newest
+    /// Revision to read at, or 0 for the newest
     #[arg(long, default_value_t = 0)]
     pub(crate) rev: i64,
-    /// Sort order: ascend or descend
+    /// Sort order: ascend or descend [default: ascend]
     #[arg(long, value_enum, ignore_case = true, hide_possible_values = true)]
     pub(crate) order: Option<Order>,
-    /// Sort by create, key, modify, value or version
+    /// Field to sort by: create, key, modify, value or version [default: key]
     #[arg(long, value_enum, ignore_case = true, value_name = "FIELD", hide_possible_values = true)]
     pub(crate) sort_by: Option<SortBy>,
     /// Print only keys
@@ -545,7 +552,7 @@ pub(crate) struct Get {
     /// Print only values, exactly as stored
     #[arg(long)]
     pub(crate) print_value_only: bool,
-    /// l: linearizable, s: serializable
+    /// Consistency of the read: l for linearizable, or s for serializable, which may be stale
     #[arg(
         long,
         value_enum,
@@ -554,16 +561,16 @@ pub(crate) struct Get {
         hide_possible_values = true
     )]
     pub(crate) consistency: Consistency,
-    /// Modified at this revision or later
+    /// Only keys last modified at this revision or later; 0 for no limit
     #[arg(long, default_value_t = 0, value_name = "REV")]
     pub(crate) min_mod_rev: i64,
-    /// Modified at this revision or before
+    /// Only keys last modified at this revision or earlier; 0 for no limit
     #[arg(long, default_value_t = 0, value_name = "REV")]
     pub(crate) max_mod_rev: i64,
-    /// Created at this revision or later
+    /// Only keys created at this revision or later; 0 for no limit
     #[arg(long, default_value_t = 0, value_name = "REV")]
     pub(crate) min_create_rev: i64,
-    /// Created at this revision or before
+    /// Only keys created at this revision or earlier; 0 for no limit
     #[arg(long, default_value_t = 0, value_name = "REV")]
     pub(crate) max_create_rev: i64,
 }
@@ -600,14 +607,14 @@ pub(crate) enum Consistency {
 
 #[derive(Args, Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Del {
-    /// The key, or the first of a range
+    /// The key, or the first key of a range
     pub(crate) key: OsString,
-    /// End of the range (exclusive)
+    /// The end of the range, which is not included
     pub(crate) range_end: Option<OsString>,
-    /// All keys with this prefix
+    /// Select all keys that begin with KEY
     #[arg(long)]
     pub(crate) prefix: bool,
-    /// This key and all after it
+    /// Select KEY and all keys that sort after it
     #[arg(long)]
     pub(crate) from_key: bool,
     /// Print the deleted keys and values
@@ -617,7 +624,8 @@ pub(crate) struct Del {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Txn {
-    /// Accepted for etcdctl; there are no prompts
+    /// Accepted for compatibility with etcdctl, but only as false, because this command never
+    /// prompts
     #[arg(long, short, value_name = "BOOL", hide_possible_values = true, num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     pub(crate) interactive: Option<bool>,
@@ -627,14 +635,14 @@ pub(crate) struct Txn {
 pub(crate) struct Compact {
     /// The oldest revision to keep
     pub(crate) revision: i64,
-    /// Wait until the space is free (only etcd waits)
+    /// Make an etcd server wait until it has removed the history. Jangada does not wait
     #[arg(long)]
     pub(crate) physical: bool,
 }
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Status {
-    /// Show every member that the first one knows
+    /// Show all members of the cluster, not only the endpoints
     #[arg(long)]
     pub(crate) cluster: bool,
 }
@@ -657,9 +665,9 @@ Examples:
 --commands is for the log of a key-value store, and not for that of 'jangada
 zookeeper'. As text, a command shows its keys. In JSON it also has its values.")]
     Dump {
-        /// Directory of the log, or of the data
+        /// The member's data directory, or the directory of its log
         dir: PathBuf,
-        /// Decode the commands
+        /// Decode the command in each entry
         #[arg(long)]
         commands: bool,
     },
@@ -670,7 +678,7 @@ Example:
 
 Prints what recovery would do. The exit status is 1 if the log is corrupt.")]
     Check {
-        /// Directory of the log, or of the data
+        /// The member's data directory, or the directory of its log
         dir: PathBuf,
     },
 }

@@ -17,18 +17,19 @@ keys. It does have addresses, names and paths: read it before you share it.
 
 The report also says what could not be collected. The exit status stays 0.")]
 pub(crate) struct Support {
-    /// The report, a new JSON file
+    /// The JSON file to write the report to, which must not exist
     pub(crate) file: PathBuf,
     /// Ask all members, not only the endpoints
     #[arg(long)]
     pub(crate) cluster: bool,
-    /// Add the end of a member's JSON log (-: standard input)
+    /// Add the last lines of a member's JSON log from this file, or - for standard input; can be
+    /// repeated
     #[arg(long, value_name = "FILE")]
     pub(crate) log: Vec<PathBuf>,
     /// Add the ETCD_* settings in this file
     #[arg(long, value_name = "FILE")]
     pub(crate) env_file: Option<PathBuf>,
-    /// Add the names and sizes of a member's files
+    /// Add the names and sizes of the files in a member's data directory
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
 }

@@ -7,15 +7,16 @@ use jangada_tls::{Dialer, DialerSettings, KeyPair, Protocol, Trust};
 
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Tls {
-    /// CA certificates [default: the system's]
+    /// PEM file with the CA certificates that verify the members [default: the system's CA
+    /// certificates]
     #[arg(id = "tls-cacert", long = "cacert", global = true, value_name = "FILE",
           help_heading = super::CONNECTION, display_order = super::GLOBAL_ORDER)]
     cacert: Option<PathBuf>,
-    /// Client certificate, in PEM
+    /// PEM file with the client certificate
     #[arg(id = "tls-cert", long = "cert", global = true, value_name = "FILE",
           help_heading = super::CONNECTION, display_order = super::GLOBAL_ORDER)]
     cert: Option<PathBuf>,
-    /// Private key of --cert, in PEM
+    /// PEM file with the private key of --cert
     #[arg(id = "tls-key", long = "key", global = true, value_name = "FILE",
           help_heading = super::CONNECTION, display_order = super::GLOBAL_ORDER)]
     key: Option<PathBuf>,
@@ -23,7 +24,8 @@ pub(crate) struct Tls {
     #[arg(long, global = true,
           help_heading = super::CONNECTION, display_order = super::GLOBAL_ORDER)]
     insecure_skip_tls_verify: bool,
-    /// Allow plain text [default: true]
+    /// If false, use TLS for endpoints without a scheme even if no certificate is given [default:
+    /// true]
     #[arg(long, global = true, value_name = "BOOL", hide_possible_values = true,
           help_heading = super::CONNECTION, display_order = super::GLOBAL_ORDER,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]

@@ -23,17 +23,17 @@ exit status is 1 if the history that it needs was compacted.";
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Watch {
-    /// The key, or the first of a range
+    /// The key, or the first key of a range
     pub(crate) key: OsString,
-    /// End of the range (exclusive)
+    /// The end of the range, which is not included
     pub(crate) range_end: Option<OsString>,
-    /// All keys with this prefix
+    /// Select all keys that begin with KEY
     #[arg(long)]
     pub(crate) prefix: bool,
-    /// This key and all after it
+    /// Select KEY and all keys that sort after it
     #[arg(long)]
     pub(crate) from_key: bool,
-    /// The first revision; 0 for new events
+    /// Revision to start at, or 0 for new events only
     #[arg(long, default_value_t = 0)]
     pub(crate) rev: i64,
     /// Also print the previous value
@@ -42,10 +42,10 @@ pub(crate) struct Watch {
     /// Request progress notifications
     #[arg(long)]
     pub(crate) progress_notify: bool,
-    /// Omit events: put or delete
+    /// Omit events of this type: put or delete
     #[arg(long, value_enum, value_delimiter = ',', hide_possible_values = true)]
     pub(crate) filter: Vec<LeftOut>,
-    /// End after this number of events
+    /// Exit after this number of events [default: no limit]
     #[arg(long)]
     pub(crate) count: Option<u64>,
     /// Command to run for each event

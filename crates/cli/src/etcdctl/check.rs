@@ -16,7 +16,7 @@ use crate::commands::kv::range;
 
 const AUTO_COMPACT: Flag = Flag::switch("auto-compact", "compact the history afterwards");
 const AUTO_DEFRAG: Flag = Flag::switch("auto-defrag", "defragment the endpoints afterwards");
-const LOAD: Flag = Flag::new("load", Kind::Text, "s, m, l or xl").or("s");
+const LOAD: Flag = Flag::new("load", Kind::Text, "size of the load: s, m, l or xl").or("s");
 const PREFIX: Flag = Flag::new("prefix", Kind::Text, "prefix of the keys");
 
 pub(super) const CHECK: Command = Command::group(

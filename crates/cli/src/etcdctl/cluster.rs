@@ -14,7 +14,7 @@ use super::session::{Session, UNLIMITED, ask_password};
 use super::syntax::{Command, Flag, Kind, Line};
 use crate::{arguments, commands, go};
 
-const PEER_URLS: Flag = Flag::new("peer-urls", Kind::Text, "peer URLs, with commas between them");
+const PEER_URLS: Flag = Flag::new("peer-urls", Kind::Text, "peer URLs, separated by commas");
 
 pub(super) const MEMBER: Command = Command::group(
     "member",
@@ -47,10 +47,10 @@ pub(super) const MAKE_MIRROR: Command = Command::new(
     Flag::new("dest-password", Kind::Text, "--password for the destination"),
     Flag::new("dest-prefix", Kind::Text, "replacement for --prefix at the destination"),
     Flag::new("dest-user", Kind::Text, "--user for the destination"),
-    Flag::new("max-txn-ops", Kind::Uint, "changes per transaction").or("128"),
+    Flag::new("max-txn-ops", Kind::Uint, "maximum number of changes in a transaction").or("128"),
     Flag::switch("no-dest-prefix", "remove --prefix at the destination"),
     Flag::new("prefix", Kind::Text, "copy only keys with this prefix"),
-    Flag::new("rev", Kind::Int, "first revision to follow"),
+    Flag::new("rev", Kind::Int, "copy only changes from this revision on"),
 ]);
 
 fn list(line: &Line) -> Result<(), Exit> {

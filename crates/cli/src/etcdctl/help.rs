@@ -6,6 +6,7 @@ use clap::{Arg, ArgAction};
 
 use super::exit::Exit;
 use super::syntax::{self, Command, Flag, HELP_FLAG, Kind, Line, Path};
+use crate::help::WIDTH;
 
 pub(super) const HELP: Command = Command::new("help", "[command]", "Explain a command", help);
 
@@ -67,7 +68,14 @@ fn flag_lines<'a>(flags: impl Iterator<Item = &'a Flag>) -> String {
             (default, Kind::List) => format!(" (default [{default}])"),
             (default, _) => format!(" (default {default})"),
         };
-        format!("  {short:<3} --{:<27}  {}{default}\n", format!("{}{kind}", flag.name), flag.about)
+
+        let name = format!("{}{kind}", flag.name);
+        let about = format!("{}{default}", flag.about);
+        let one_line = format!("  {short:<3} --{name:<27}  {about}");
+        if one_line.len() <= WIDTH {
+            return one_line + "\n";
+        }
+        format!("  {short:<3} --{name}\n          {about}\n")
     };
     flags.map(line).collect()
 }
@@ -107,4 +115,22 @@ fn for_clap(command: &Command) -> clap::Command {
         .disable_help_subcommand(true)
         .args(flags)
         .subcommands(command.commands().iter().map(for_clap))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::etcdctl::{ETCDCTL, ETCDUTL};
+
+    #[test]
+    fn help_fits_into_80_columns() {
+        let mut paths = vec![vec![&ETCDCTL], vec![&ETCDUTL]];
+        while let Some(path) = paths.pop() {
+            let command = path[path.len() - 1];
+            for line in usage(&path).lines().chain([command.about]) {
+                assert!(line.len() <= WIDTH, "{}: {line}", command.name);
+            }
+            paths.extend(command.commands().iter().map(|next| [&path[..], &[next]].concat()));
+        }
+    }
 }

@@ -24,7 +24,7 @@ pub(super) const PREFIX: Flag = Flag::switch("prefix", "all keys with this prefi
 pub(super) const FROM_KEY: Flag = Flag::switch("from-key", "this key and all after it");
 pub(super) const PREV_KV: Flag = Flag::switch("prev-kv", "also print the previous values");
 pub(super) const CONSISTENCY: Flag =
-    Flag::new("consistency", Kind::Text, "l: linearizable, s: serializable").or("l");
+    Flag::new("consistency", Kind::Text, "l for linearizable, or s for serializable").or("l");
 
 pub(super) const PUT: Command =
     Command::new("put", "<key> [value]", "Write a key; standard input may give the value", put)
@@ -41,16 +41,16 @@ pub(super) const GET: Command = Command::new("get", "<key> [range_end]", "Read k
         Flag::switch("count-only", "only the number of keys; needs -w fields"),
         FROM_KEY,
         Flag::switch("keys-only", "leave out the values"),
-        Flag::new("limit", Kind::Int, "highest number of keys"),
+        Flag::new("limit", Kind::Int, "maximum number of keys; 0 for no limit"),
         Flag::new("max-create-rev", Kind::Int, "created at this revision or before"),
         Flag::new("max-mod-rev", Kind::Int, "modified at this revision or before"),
         Flag::new("min-create-rev", Kind::Int, "created at this revision or later"),
         Flag::new("min-mod-rev", Kind::Int, "modified at this revision or later"),
-        Flag::new("order", Kind::Text, "ASCEND or DESCEND"),
+        Flag::new("order", Kind::Text, "sort order: ASCEND or DESCEND"),
         PREFIX,
         Flag::switch("print-value-only", "leave out the keys; needs -w simple"),
-        Flag::new("rev", Kind::Int, "revision to read"),
-        Flag::new("sort-by", Kind::Text, "CREATE, KEY, MODIFY, VALUE or VERSION"),
+        Flag::new("rev", Kind::Int, "revision to read at; 0 for the newest"),
+        Flag::new("sort-by", Kind::Text, "field to sort by: CREATE, KEY, MODIFY, VALUE or VERSION"),
         Flag::switch("stream", "read with RangeStream"),
     ]);
 

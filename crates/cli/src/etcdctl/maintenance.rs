@@ -20,7 +20,7 @@ use crate::client::Client;
 use crate::commands::snapshot::save_within;
 use crate::go;
 
-const CLUSTER: Flag = Flag::switch("cluster", "all members that the cluster lists");
+const CLUSTER: Flag = Flag::switch("cluster", "use all members, not only the endpoints");
 
 pub(super) const ENDPOINT: Command = Command::group(
     "endpoint",

@@ -13,25 +13,27 @@ use crate::failure::Failure;
 const DATA_DIR: Flag = Flag::new("data-dir", Kind::Text, "data directory");
 
 pub(super) const STATUS: Command =
-    Command::new("status", "<file>", "Verify a snapshot, and print its figures", status);
+    Command::new("status", "<file>", "Verify a snapshot, and print its hash and size", status);
 
 pub(super) const RESTORE: Command =
     Command::new("restore", "<file>", "Restore a snapshot as a member of a new cluster", restore)
         .with_flags(&[
-            Flag::new("bump-revision", Kind::Uint, "revision increase").or("1000000000"),
+            Flag::new("bump-revision", Kind::Uint, "number to add to the revision")
+                .or("1000000000"),
             DATA_DIR,
             Flag::new("initial-advertise-peer-urls", Kind::Text, "peer URLs of this member"),
-            Flag::new("initial-cluster", Kind::Text, "all members, as NAME=URL,..."),
-            Flag::new("initial-cluster-token", Kind::Text, "cluster name").or("etcd-cluster"),
+            Flag::new("initial-cluster", Kind::Text, "all initial members, as NAME=URL,..."),
+            Flag::new("initial-cluster-token", Kind::Text, "token that identifies the new cluster")
+                .or("etcd-cluster"),
             Flag::new("initial-memory-map-size", Kind::Uint, "no effect: no file is mapped"),
             Flag::switch("mark-compacted", "no effect: raising the revision also compacts"),
-            Flag::new("name", Kind::Text, "member name").or("default"),
+            Flag::new("name", Kind::Text, "name of this member").or("default"),
             Flag::switch("skip-hash-check", "accept a file without a checksum"),
-            Flag::new("wal-dir", Kind::Text, "log directory"),
+            Flag::new("wal-dir", Kind::Text, "directory for the Raft log"),
         ]);
 
 pub(super) const DEFRAG: Command = Command::new("defrag", "", "Not supported", |line| {
-    unsupported(line, "a member releases unused space by itself, or on 'etcdctl defrag'")
+    unsupported(line, "a member releases unused space automatically, or on 'etcdctl defrag'")
 })
 .with_flags(&[DATA_DIR]);
 

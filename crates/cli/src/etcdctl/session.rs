@@ -44,16 +44,22 @@ pub(super) const GLOBAL_FLAGS: &[Flag] = &[
     Flag::new("discovery-srv", Kind::Text, "domain whose SRV records name the endpoints")
         .short('d'),
     Flag::new("discovery-srv-name", Kind::Text, "suffix of the service in the SRV records"),
-    Flag::new("endpoints", Kind::List, "members").or("127.0.0.1:2379"),
+    Flag::new("endpoints", Kind::List, "client addresses or URLs of the members")
+        .or("127.0.0.1:2379"),
     Flag::switch("hex", "print keys, values and IDs in hexadecimal"),
     Flag::switch("insecure-discovery", "use discovered endpoints without TLS").or("true"),
     Flag::switch("insecure-skip-tls-verify", "do not verify the members' certificates"),
     Flag::switch("insecure-transport", "allow connections without TLS").or("true"),
-    Flag::new("keepalive-time", Kind::Duration, "silence before a ping; 10s at least").or("2s"),
+    Flag::new(
+        "keepalive-time",
+        Kind::Duration,
+        "idle time before a ping; less than 10s counts as 10s",
+    )
+    .or("2s"),
     Flag::new("keepalive-timeout", Kind::Duration, "time limit of a ping").or("6s"),
     Flag::new("key", Kind::Text, "file with the private key of --cert"),
-    Flag::new("max-recv-bytes", Kind::Int, "largest response; 0 for 2 GiB"),
-    Flag::new("max-request-bytes", Kind::Int, "largest request; 0 for 2 MiB"),
+    Flag::new("max-recv-bytes", Kind::Int, "maximum bytes of a response; 0 for 2 GiB"),
+    Flag::new("max-request-bytes", Kind::Int, "maximum bytes of a request; 0 for 2 MiB"),
     Flag::new("password", Kind::Text, "password of --user"),
     Flag::new("user", Kind::Text, "NAME[:PASSWORD]; asks for a missing password"),
     print::WRITE_OUT,

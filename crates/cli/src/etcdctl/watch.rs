@@ -40,7 +40,7 @@ pub(super) const WATCH: Command = Command::new(
     PREFIX,
     PREV_KV,
     Flag::switch("progress-notify", "ask for periodic progress notifications"),
-    Flag::new("rev", Kind::Int, "first revision"),
+    Flag::new("rev", Kind::Int, "revision to start at; 0 for new events"),
 ]);
 
 /// The progress requests that wait for a busy watcher. Further ones would tell nothing new.

@@ -13,12 +13,12 @@ pub(crate) use sim_check::Check;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Benchmark a cluster, of Jangada or of etcd.
+    /// Benchmark a cluster of Jangada or etcd.
     Bench(Box<Bench>),
-    /// Simulate clusters on disks, networks and clocks that fail.
+    /// Test simulated clusters with failing disks, networks and clocks.
     #[command(after_help = sim::SIM_AFTER_HELP)]
     Sim(Box<Sim>),
-    /// Watch Raft in a browser, and break it.
+    /// Watch Raft at work in a browser, and inject faults.
     #[command(after_help = play::PLAY_AFTER_HELP)]
     Play(Play),
 }
@@ -36,7 +36,7 @@ pub(crate) fn parse(line: &str) -> Result<(jangada_cli::extension::Client, Comma
 
 #[cfg(test)]
 mod tests {
-    use jangada_cli::extension::{syntax, wide_help_lines};
+    use jangada_cli::extension::{help_of, syntax, ungrouped_commands, wide_help_lines};
 
     use super::*;
 
@@ -49,6 +49,20 @@ mod tests {
     fn help_fits_into_80_columns() {
         let found = wide_help_lines::<Command>();
         assert!(found.is_empty(), "{found:#?}");
+    }
+
+    #[test]
+    fn every_command_is_in_a_group() {
+        assert_eq!(ungrouped_commands::<Command>(), [""; 0]);
+    }
+
+    #[test]
+    fn only_benchmarks_of_a_running_cluster_show_the_connection_options() {
+        let shows_them = |path: &[&str]| help_of::<Command>(path).contains("Connection options:");
+        for path in [&["sim"][..], &["sim", "check"], &["play"], &["bench", "compare"]] {
+            assert!(!shows_them(path), "{path:?}");
+        }
+        assert!(shows_them(&["bench", "put"]) && shows_them(&["bench", "failover"]));
     }
 
     #[test]

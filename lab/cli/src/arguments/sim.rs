@@ -20,16 +20,16 @@ use super::sim_check::{Check, SIM_CHECK_AFTER_HELP};
 const RANDOM_BOUND: u64 = 10_000_000_000_000;
 
 pub(crate) const SIM_AFTER_HELP: &str = "\
-Worlds:
+Worlds (the scenarios that can be simulated):
   store       the key-value store; a model predicts every response
   history     the key-value store without its API, and its histories
   tally       a counter that keeps nothing but its log
   core        the consensus module, compared with a specification
   operator    the store, while an operator changes its servers; takes longer
-  joining     servers that join by themselves, and an operator's mistakes
+  joining     servers that join automatically, and an operator's mistakes
   ensemble    the same for ZooKeeper's servers
-  move        the move from ZooKeeper's files, and the way back
-  backups     scheduled and continuous backups, and restores
+  move        the migration from ZooKeeper's files, and the way back
+  backups     full and incremental backups, and restores
   consul      Consul's locks and blocking queries
   health      agents, health checks and DNS
   sharded     many groups that split and move between hosts; takes longer
@@ -82,50 +82,51 @@ pub(crate) enum SimCommand {
 /// Options of running seeds.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Sweep {
-    /// First seed: number, 0xBYTES or random
+    /// First seed: a number, bytes in hexadecimal after 0x, or random
     #[arg(long, default_value = "0", value_parser = seed)]
     pub(crate) seed: FirstSeed,
-    /// Number of seeds [default: 100]
+    /// Number of seeds to run in each world [default: 100, or no limit with --minutes or --hours]
     #[arg(long, conflicts_with = "until_failure",
           value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) seeds: Option<u64>,
     /// Run until a seed fails
     #[arg(long)]
     pub(crate) until_failure: bool,
-    /// Run for this many minutes
+    /// Stop after this many minutes of real time
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub(crate) minutes: Option<u64>,
-    /// Run until this many hours are simulated
+    /// Stop after this many hours of simulated time
     #[arg(long, value_parser = hours)]
     pub(crate) hours: Option<f64>,
-    /// Simulated seconds with faults
+    /// Simulated seconds for which each run injects faults
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) seconds: u64,
-    /// Number of members
+    /// Number of members, from 1 to 9
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     pub(crate) members: u64,
-    /// Number of clients [default: by world]
+    /// Number of clients [default: depends on the world]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub(crate) clients: Option<u64>,
-    /// all, none, or NAME[=RATE],...
+    /// Faults to inject: all, none, or a list of NAME or NAME=RATE, separated by commas. 'jangada
+    /// sim faults' lists the names
     #[arg(long, default_value = "all")]
     pub(crate) faults: FaultPlan,
-    /// World to run; can be repeated [default: all]
+    /// World to run, from the list below; can be repeated [default: all]
     #[arg(long, hide_possible_values = true, value_parser = PossibleValuesParser::new(worlds()))]
     pub(crate) world: Vec<String>,
     /// Number of threads [default: one per core]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub(crate) threads: Option<u16>,
-    /// Print the last raw events of a failure
+    /// Number of raw events to print from the end of a failed run
     #[arg(long, default_value_t = 0, value_name = "EVENTS")]
     pub(crate) trace: usize,
-    /// Maximum runs to shrink a failure
+    /// Maximum number of runs spent on shrinking a failure to a smaller one
     #[arg(long, default_value_t = SHRINK_RUNS_MAX, value_name = "RUNS")]
     pub(crate) shrink: u32,
-    /// File for --replay [default: WORLD-SEED.regression]
+    /// File in which to save a failed run for --replay [default: WORLD-SEED.regression]
     #[arg(long, value_name = "FILE")]
     pub(crate) save: Option<PathBuf>,
-    /// Repeat the failed run of this file
+    /// Repeat the failed run that is saved in this file
     #[arg(long, value_name = "FILE",
           conflicts_with_all = ["seed", "seeds", "until_failure", "minutes", "hours", "seconds",
                                 "members", "clients", "faults", "world", "save"])]

@@ -19,20 +19,21 @@ script for crates/raft/tests/scripts. The exit status is then 1.";
 /// Options of `sim check`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Check {
-    /// small, default, nightly or liar
+    /// Bounds of the search: small, default, nightly or liar, as in the examples below
     #[arg(long, value_enum, hide_possible_values = true, default_value_t = CheckPreset::Default,
           conflicts_with = "nightly")]
     pub(crate) preset: CheckPreset,
     /// The same as --preset nightly
     #[arg(long)]
     pub(crate) nightly: bool,
-    /// Number of voters [default: by preset]
+    /// Number of voters [default: depends on the preset]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=MEMBERS_MAX as u64))]
     pub(crate) members: Option<u64>,
-    /// Stop after this many states, of 30 to 50 bytes
+    /// Stop after this many states, each of which takes 30 to 50 bytes of memory [default: depends
+    /// on the preset]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) states: Option<u64>,
-    /// Stop after this many minutes
+    /// Stop after this many minutes [default: no limit]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub(crate) minutes: Option<u64>,
     /// Number of threads [default: one per core]
