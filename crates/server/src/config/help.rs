@@ -26,7 +26,7 @@ const WIDTH: usize = 80;
 /// The output of `--help`. Ignored and rejected flags are listed only by name.
 pub(super) fn help() -> String {
     let mut text = String::from(
-        "Run one member of a replicated key-value store with the etcd v3 API.\n\n\
+        "Run one member of a cluster, with etcd's flags.\n\n\
          Usage: jangada server [flags]\n\n\
          Examples:\n  \
          jangada server --data-dir data\n  \
@@ -36,9 +36,12 @@ pub(super) fn help() -> String {
          --advertise-client-urls http://10.0.0.1:2379 \\\n    \
          --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380\n  \
          jangada server --config-file etcd.yml --print-config\n\n\
-         Variables work, too: ETCD_LISTEN_CLIENT_URLS for --listen-client-urls. If both\n\
-         are set, they must agree. --config-file replaces flags and variables.\n\
-         Sizes are bytes, or have a unit: 256MiB, 64Mi, 1.5GB.\n",
+         Each flag has an environment variable, such as ETCD_LISTEN_CLIENT_URLS for\n\
+         --listen-client-urls. If both are set, they must agree. --config-file replaces\n\
+         flags and variables.\n\n\
+         A SIZE is in bytes, or has a unit: 256MiB, 64Mi, 1.5GB. A TIME has a unit:\n\
+         300ms, 5s, 1h. The items of a LIST and of URLS are separated by commas. A flag\n\
+         without a value is a switch, which =false turns off.\n",
     );
     for group in GROUPS {
         let used: Vec<&Setting> =
@@ -47,14 +50,17 @@ pub(super) fn help() -> String {
             append(&mut text, format_args!("\n{}:\n", group.title));
         }
         for setting in used {
-            let default = if setting.default.is_empty() { "''" } else { setting.default };
-            append_flag(&mut text, &format!("{} {default}", setting.name), setting.meaning);
+            append_flag(&mut text, &synopsis(setting), setting.meaning);
         }
     }
     append(&mut text, format_args!("\nPrint and exit:\n"));
-    append_flag(&mut text, "help", "this text");
-    append_flag(&mut text, "version", "the versions of the etcd API and of this program");
-    append_flag(&mut text, "print-config", "the settings in force, and where each comes from");
+    append_flag(&mut text, "help", "print this text");
+    append_flag(&mut text, "version", "print the versions of the etcd API and of this program");
+    append_flag(
+        &mut text,
+        "print-config",
+        "print the settings in force, and where each comes from",
+    );
     append_names(&mut text, "Accepted without effect", |state| matches!(state, State::Ignored(_)));
     append_names(&mut text, "Not supported", |state| matches!(state, State::Rejected(_)));
     text
@@ -64,23 +70,49 @@ fn append(text: &mut String, line: std::fmt::Arguments<'_>) {
     text.write_fmt(line).expect("writing to a string cannot fail");
 }
 
-fn append_flag(text: &mut String, flag: &str, meaning: &str) {
-    append(text, format_args!("  --{flag}\n    {meaning}\n"));
+/// A flag with the form of its value and its default, as in `max-txn-ops <NUMBER>  [default: 128]`.
+fn synopsis(setting: &Setting) -> String {
+    let Setting { name, default, .. } = *setting;
+    let flag = match setting.kind {
+        Kind::Bool => name.to_owned(),
+        Kind::Integer { .. } => format!("{name} <NUMBER>"),
+        Kind::Size { .. } => format!("{name} <SIZE>"),
+        Kind::Duration => format!("{name} <TIME>"),
+        Kind::Text | Kind::Secret => format!("{name} <TEXT>"),
+        Kind::Path => format!("{name} <PATH>"),
+        Kind::List => format!("{name} <LIST>"),
+        Kind::Urls => format!("{name} <URLS>"),
+        Kind::Choice(choices) => {
+            let choices: Vec<_> = choices.iter().copied().filter(|word| !word.is_empty()).collect();
+            format!("{name} <{}>", choices.join("|"))
+        }
+    };
+    if default.is_empty() { flag } else { format!("{flag}  [default: {default}]") }
+}
+
+fn append_flag(text: &mut String, synopsis: &str, meaning: &str) {
+    append(text, format_args!("  --{synopsis}\n"));
+    append_wrapped(text, "      ", meaning.split(' '));
 }
 
 fn append_names(text: &mut String, title: &str, wanted: impl Fn(State) -> bool) {
     let names = table::all().filter(|setting| wanted(setting.state)).map(|setting| setting.name);
-    let mut line = String::from(" ");
     append(text, format_args!("\n{title}:\n"));
-    for name in names {
-        if line.len() + name.len() + 1 > WIDTH {
-            append(text, format_args!("{line}\n"));
-            line = String::from(" ");
+    append_wrapped(text, "  ", names);
+}
+
+/// Appends the words in as many indented lines as a terminal needs for them.
+fn append_wrapped<'a>(text: &mut String, indent: &str, words: impl Iterator<Item = &'a str>) {
+    let mut line = String::new();
+    for word in words {
+        if indent.len() + line.len() + word.len() > WIDTH {
+            append(text, format_args!("{indent}{}\n", line.trim_end()));
+            line.clear();
         }
+        line.push_str(word);
         line.push(' ');
-        line.push_str(name);
     }
-    append(text, format_args!("{line}\n"));
+    append(text, format_args!("{indent}{}\n", line.trim_end()));
 }
 
 /// A configuration file with every supported setting, each with its source in a comment.

@@ -28,7 +28,7 @@ const NO_LEASE: &str =
     "a new leader always knows the remaining time of leases to within five minutes";
 const NO_CHECK: &str = "members always compare their running hash";
 const NO_SNAPSHOT: &str = "the log is purged by size; see --snapshot-catchup-bytes";
-const PACED: &str = "compaction paces itself";
+const PACED: &str = "compaction is paced automatically";
 const FIXED_TIMEOUT: &str = "heartbeats monitor peer connections";
 
 /// All settings, grouped as in the help text.
@@ -47,19 +47,29 @@ pub(crate) const GROUPS: &[Group] = &[
 
 const MEMBER: &[Setting] = &[
     Setting::supported("name", Text, "default", "name of this member"),
-    Setting::supported("data-dir", Path, "", "directory for the data (\"\": <name>.etcd)"),
-    Setting::supported("wal-dir", Path, "", "directory for the log (\"\": in the data directory)"),
+    Setting::supported(
+        "data-dir",
+        Path,
+        "",
+        "data directory; if empty, NAME.etcd in the working directory",
+    ),
+    Setting::supported(
+        "wal-dir",
+        Path,
+        "",
+        "directory for the Raft log; if empty, the log is in the data directory",
+    ),
     Setting::supported(
         "listen-peer-urls",
         Urls,
         "http://localhost:2380",
-        "addresses to listen on for other members",
+        "URLs to listen on for other members",
     ),
     Setting::supported(
         "listen-client-urls",
         Urls,
         "http://localhost:2379",
-        "addresses or unix:// sockets for clients, with gRPC and HTTP",
+        "URLs or unix:// sockets to listen on for clients, with gRPC and HTTP",
     ),
     Setting::supported(
         "heartbeat-interval",
@@ -71,38 +81,41 @@ const MEMBER: &[Setting] = &[
         "election-timeout",
         MILLISECONDS,
         "1000",
-        "milliseconds without a leader until an election; 5 heartbeats to 50000",
+        "milliseconds without a leader after which a member starts an election; at least 5 \
+         heartbeat intervals, and at most 50000",
     ),
     Setting::supported(
         "leader-priority",
         Integer { min: 0, max: u32::MAX as i64 },
         "0",
-        "leadership moves to the healthy member with the highest priority",
+        "priority of this member; leadership moves to the healthy member with the highest priority",
     ),
     Setting::supported(
         "config-file",
         Path,
         "",
-        "configuration file in YAML or JSON; replaces all flags and variables",
+        "configuration file in YAML or JSON, which replaces all flags and environment variables",
     ),
     Setting::supported(
         "force-new-cluster",
         Bool,
         "false",
-        "continue alone after a quorum loss; use it for one start only",
+        "force a recovery after the quorum is lost for good: this member continues as the only \
+         one; use it on one member, for one start",
     ),
     Setting::supported(
         "force-new-cluster-on",
         Text,
         "",
-        "the same, but only on the member of this name",
+        "like --force-new-cluster, but only on the member with this name, for members that share \
+         their flags",
     ),
     Setting::supported("socket-reuse-port", Bool, "false", "set SO_REUSEPORT on listening sockets"),
     Setting::supported(
         "socket-reuse-address",
         Bool,
         "false",
-        "set SO_REUSEADDR on listening sockets (always set)",
+        "set SO_REUSEADDR on listening sockets, which Jangada always does",
     ),
     Setting::supported(
         "reported-version",
@@ -114,7 +127,8 @@ const MEMBER: &[Setting] = &[
         "snapshot-catchup-bytes",
         SIZE,
         "64MiB",
-        "size of the log kept for members that lag; others get a snapshot",
+        "size of the log that is kept for lagging members; a member that lags further receives a \
+         snapshot",
     ),
     Setting::ignored("snapshot-count", COUNT, "10000", NO_SNAPSHOT),
     Setting::ignored("snapshot-catchup-entries", COUNT, "5000", NO_SNAPSHOT),
@@ -132,19 +146,25 @@ const MEMBER: &[Setting] = &[
     Setting::ignored("backend-batch-limit", COUNT, "0", NO_BBOLT),
     Setting::ignored("raft-read-timeout", Duration, "5s", FIXED_TIMEOUT),
     Setting::ignored("raft-write-timeout", Duration, "5s", FIXED_TIMEOUT),
-    Setting::supported("enable-grpc-gateway", Bool, "true", "serve the API as JSON, at /v3/..."),
+    Setting::supported(
+        "enable-grpc-gateway",
+        Bool,
+        "true",
+        "also serve the API as JSON over HTTP, under /v3/",
+    ),
     Setting::supported(
         "feature-gates",
         List,
         "",
-        "SetMemberLocalAddr=true dials peers from the advertised address",
+        "etcd's feature gates, as NAME=true or NAME=false; SetMemberLocalAddr=true connects to \
+         peers from the advertised address",
     ),
     Setting::ignored("unsafe-no-fsync", Bool, "false", "the log is always synced"),
     Setting::supported(
         "listen-client-http-urls",
         Urls,
         "",
-        "additional addresses for clients, with HTTP and without gRPC",
+        "additional URLs to listen on for clients, with HTTP but without gRPC",
     ),
 ];
 
@@ -153,49 +173,54 @@ const CLUSTERING: &[Setting] = &[
         "initial-advertise-peer-urls",
         Urls,
         "http://localhost:2380",
-        "peer URLs of this member; if they change, the member list follows",
+        "URLs at which other members reach this member; if they change, the member list is \
+         updated automatically",
     ),
     Setting::supported(
         "initial-cluster",
         Text,
         "",
-        "all first members, as name=url,name=url (\"\": only this one)",
+        "all initial members, as name=url,name=url; if empty, only this member",
     ),
     Setting::supported(
         "initial-cluster-state",
         Choice(&["new", "existing", "auto"]),
         "new",
-        "new to create a cluster, existing to join one, auto to let members find out",
+        "new to bootstrap a cluster, existing to join one, or auto to let the members decide \
+         automatically",
     ),
     Setting::supported(
         "initial-cluster-file",
         Path,
         "",
-        "with auto: file with --initial-cluster; its changes are followed",
+        "file with the list of --initial-cluster, whose changes the cluster follows; needs \
+         --initial-cluster-state=auto",
     ),
     Setting::supported(
         "cluster-secret-file",
         Path,
         "",
-        "with auto: file with the secret of members that have no certificates",
+        "file with a shared secret by which members without certificates authenticate each other \
+         when they join; needs --initial-cluster-state=auto",
     ),
     Setting::supported(
         "never-start-empty",
         Bool,
         "false",
-        "with auto: found no cluster but from a backup; set it after the first start",
+        "never bootstrap an empty cluster, but only join one or restore a backup; set it after \
+         the first start; needs --initial-cluster-state=auto",
     ),
     Setting::supported(
         "initial-cluster-token",
         Text,
         "etcd-cluster",
-        "distinguishes clusters with the same URLs",
+        "token that distinguishes this cluster from others with the same URLs",
     ),
     Setting::supported(
         "advertise-client-urls",
         Urls,
         "http://localhost:2379",
-        "client URLs of this member",
+        "URLs at which clients reach this member",
     ),
     Setting::supported(
         "strict-reconfig-check",
@@ -209,13 +234,15 @@ const CLUSTERING: &[Setting] = &[
         "auto-compaction-mode",
         Choice(&["", "periodic", "revision"]),
         "periodic",
-        "unit of --auto-compaction-retention: periodic (time) or revision",
+        "whether --auto-compaction-retention is a time (periodic) or a number of revisions \
+         (revision)",
     ),
     Setting::supported(
         "auto-compaction-retention",
         Text,
         "0",
-        "history to keep: hours, a duration such as 30m, or revisions (0: all)",
+        "history that automatic compaction keeps: a number of hours, a duration such as 30m, or a \
+         number of revisions; 0 keeps all history",
     ),
     Setting::rejected("discovery", Text, "", DISCOVERY),
     Setting::supported(
@@ -228,25 +255,26 @@ const CLUSTERING: &[Setting] = &[
         "discovery-endpoints",
         List,
         "",
-        "members of another cluster, at which the first members register",
+        "endpoints of the discovery service, which is another cluster at which the initial \
+         members register",
     ),
     Setting::supported(
         "discovery-srv",
         Text,
         "",
-        "domain whose SRV records (_etcd-server-ssl._tcp) name the first members",
+        "domain whose DNS SRV records (_etcd-server-ssl._tcp) name the initial members",
     ),
     Setting::supported(
         "discovery-srv-name",
         Text,
         "",
-        "use the records of _etcd-server-<name>._tcp",
+        "use the SRV records of _etcd-server-NAME._tcp, for a domain with several clusters",
     ),
     Setting::supported(
         "discovery-srv-resolver",
         Text,
         "",
-        "address and port of the DNS server (\"\": the system's)",
+        "address and port of the DNS server to ask for the SRV records; if empty, the system's",
     ),
     Setting::rejected("discovery-proxy", Text, "", DISCOVERY),
     Setting::ignored("discovery-fallback", Text, "exit", DISCOVERY),
@@ -263,7 +291,7 @@ const CLUSTERING: &[Setting] = &[
         "discovery-insecure-transport",
         Bool,
         "true",
-        "allow plain text to the discovery service",
+        "allow connections to the discovery service without TLS",
     ),
     Setting::supported(
         "discovery-insecure-skip-tls-verify",
@@ -273,8 +301,13 @@ const CLUSTERING: &[Setting] = &[
     ),
     Setting::supported("discovery-cert", Path, "", "client certificate for the discovery service"),
     Setting::supported("discovery-key", Path, "", "private key of --discovery-cert"),
-    Setting::supported("discovery-cacert", Path, "", "CA certificates of the discovery service"),
-    Setting::supported("discovery-user", Secret, "", "user at the discovery service"),
+    Setting::supported(
+        "discovery-cacert",
+        Path,
+        "",
+        "CA certificates that verify the discovery service",
+    ),
+    Setting::supported("discovery-user", Secret, "", "user to log in as at the discovery service"),
     Setting::supported("discovery-password", Secret, "", "password of --discovery-user"),
 ];
 
@@ -283,43 +316,48 @@ const LIMITS: &[Setting] = &[
         "quota-backend-bytes",
         Size { min: i64::MIN, max: i64::MAX },
         "0",
-        "size of the data above which writes are refused (0: 2GiB; -1: no limit)",
+        "size of the data above which writes are refused; 0 means 2GiB, and -1 means no limit",
     ),
     Setting::supported(
         "memory-limit",
         SIZE,
         "0",
-        "RAM of this member, 64MiB or more (0: that of the machine or cgroup)",
+        "RAM from which this member derives its other limits, at least 64MiB; 0 means that of the \
+         machine or cgroup",
     ),
     Setting::supported(
         "memory-budget",
         SIZE,
         "0",
-        "memory for values and buffers, 64MiB or more (0: RAM / 4, up to 1GiB)",
+        "memory for the store's caches and buffers, at least 64MiB; 0 means a quarter of the RAM, \
+         up to 1GiB",
     ),
     Setting::supported(
         "client-memory",
         CLIENT_MEMORY,
         "0",
-        "memory for all clients' calls and watchers, 32MiB or more (0: RAM / 4)",
+        "memory for the calls and watchers of all clients, at least 32MiB; 0 means a quarter of \
+         the RAM",
     ),
     Setting::supported(
         "client-threads",
         Integer { min: 0, max: 4096 },
         "0",
-        "threads that serve clients (0: one for each processor)",
+        "number of threads that serve clients; 0 means one for each processor",
     ),
     Setting::supported(
         "client-connections",
         Integer { min: 0, max: u32::MAX as i64 },
         "0",
-        "most open connections of clients (0: what open files and RAM allow)",
+        "maximum number of open client connections; 0 means as many as the RAM and the limit of \
+         open files allow",
     ),
     Setting::supported(
         "client-rates",
         List,
         "",
-        "requests a second for users or certificate names, as in ada=100,bob=20",
+        "maximum requests per second for each listed user or certificate name, as in \
+         ada=100,bob=20",
     ),
     Setting::supported(
         "max-txn-ops",
@@ -343,7 +381,7 @@ const LIMITS: &[Setting] = &[
         "grpc-keepalive-interval",
         Duration,
         "2h",
-        "interval of pings on an idle client connection (0: no pings)",
+        "time between pings on an idle client connection; 0 turns pings off",
     ),
     Setting::supported(
         "grpc-keepalive-timeout",
@@ -355,7 +393,7 @@ const LIMITS: &[Setting] = &[
         "grpc-keepalive-min-time",
         Duration,
         "5s",
-        "minimum interval of pings from an idle client (0: no minimum)",
+        "minimum time that an idle client must leave between its pings; 0 means no minimum",
     ),
 ];
 
@@ -364,7 +402,7 @@ const SECURITY: &[Setting] = &[
         "cert-file",
         Path,
         "",
-        "certificate for clients, in PEM; reloaded when it changes",
+        "certificate that this member presents to clients, in PEM; reloaded when it changes",
     ),
     Setting::supported("key-file", Path, "", "private key of --cert-file, in PEM"),
     Setting::supported(
@@ -377,7 +415,7 @@ const SECURITY: &[Setting] = &[
         "client-cert-file",
         Path,
         "",
-        "certificate of this member as a client of itself (not needed)",
+        "certificate with which etcd connects to itself as a client; Jangada does not need one",
     ),
     Setting::supported("client-key-file", Path, "", "private key of --client-cert-file"),
     Setting::supported(
@@ -390,21 +428,27 @@ const SECURITY: &[Setting] = &[
         "client-cert-allowed-hostname",
         List,
         "",
-        "host names, one of which a client certificate must have",
+        "accept only client certificates that have one of these host names",
     ),
     Setting::supported(
         "trusted-ca-file",
         Path,
         "",
-        "CA certificates for clients, in PEM; makes client certificates mandatory",
+        "CA certificates that verify clients, in PEM; makes client certificates mandatory",
     ),
     Setting::supported(
         "auto-tls",
         Bool,
         "false",
-        "create a certificate for clients in the data directory",
+        "generate a self-signed certificate to present to clients, and keep it in the data \
+         directory",
     ),
-    Setting::supported("peer-cert-file", Path, "", "certificate for other members, in PEM"),
+    Setting::supported(
+        "peer-cert-file",
+        Path,
+        "",
+        "certificate that this member presents to other members, in PEM",
+    ),
     Setting::supported("peer-key-file", Path, "", "private key of --peer-cert-file, in PEM"),
     Setting::supported(
         "peer-client-cert-auth",
@@ -416,7 +460,7 @@ const SECURITY: &[Setting] = &[
         "peer-client-cert-file",
         Path,
         "",
-        "certificate for outgoing peer connections (\"\": --peer-cert-file)",
+        "certificate for outgoing peer connections; if empty, --peer-cert-file",
     ),
     Setting::supported("peer-client-key-file", Path, "", "private key of --peer-client-cert-file"),
     Setting::supported(
@@ -429,31 +473,33 @@ const SECURITY: &[Setting] = &[
         "peer-trusted-ca-file",
         Path,
         "",
-        "CA certificates for members, in PEM (\"\": the system's)",
+        "CA certificates that verify other members, in PEM; if empty, the system's",
     ),
     Setting::supported(
         "peer-auto-tls",
         Bool,
         "false",
-        "create a certificate for other members in the data directory",
+        "generate a self-signed certificate to present to other members, and keep it in the data \
+         directory",
     ),
     Setting::supported(
         "peer-proof",
         Bool,
         "true",
-        "members prove their identity with peer keys; false only to readmit a member",
+        "require members to prove their identity with their peer keys; set it to false only to \
+         readmit a member",
     ),
     Setting::supported(
         "peer-cert-allowed-cn",
         List,
         "",
-        "common names, one of which a peer certificate must have",
+        "accept only peer certificates that have one of these common names",
     ),
     Setting::supported(
         "peer-cert-allowed-hostname",
         List,
         "",
-        "host names, one of which a peer certificate must have",
+        "accept only peer certificates that have one of these host names",
     ),
     Setting::supported(
         "peer-skip-client-san-verification",
@@ -471,40 +517,56 @@ const SECURITY: &[Setting] = &[
         "cipher-suites",
         List,
         "",
-        "cipher suites of TLS 1.2 (\"\": all secure ones); those of TLS 1.3 are fixed",
+        "allowed cipher suites of TLS 1.2; if empty, all secure ones; those of TLS 1.3 are fixed",
     ),
-    Setting::supported("tls-min-version", Text, "TLS1.2", "TLS1.2 or TLS1.3"),
-    Setting::supported("tls-max-version", Text, "", "TLS1.2 or TLS1.3 (\"\": the newest)"),
-    Setting::supported("cors", List, "*", "origins of web pages that may call the API (*: all)"),
+    Setting::supported(
+        "tls-min-version",
+        Text,
+        "TLS1.2",
+        "oldest version of TLS to accept: TLS1.2 or TLS1.3",
+    ),
+    Setting::supported(
+        "tls-max-version",
+        Text,
+        "",
+        "newest version of TLS to accept: TLS1.2 or TLS1.3; if empty, the newest that is supported",
+    ),
+    Setting::supported(
+        "cors",
+        List,
+        "*",
+        "origins of web pages that may call the API; * allows all",
+    ),
     Setting::supported(
         "host-whitelist",
         List,
         "*",
-        "host names for HTTP requests without TLS (*: all)",
+        "host names that HTTP requests without TLS may use; * allows all",
     ),
     Setting::supported(
         "auth-token",
         Text,
         "simple",
-        "simple, or jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m",
+        "type of authentication tokens: simple, or jwt with options, as in \
+         jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m",
     ),
     Setting::supported(
         "auth-token-ttl",
         COUNT,
         "300",
-        "seconds after which an unused simple token expires (0: 300)",
+        "seconds after which an unused simple token expires; 0 means 300",
     ),
     Setting::supported(
         "bcrypt-cost",
         Integer { min: 4, max: 31 },
         "10",
-        "cost of a password hash, as a power of two",
+        "bcrypt cost of password hashes, from 4 to 31; each step doubles the work",
     ),
     Setting::supported(
         "root-password-file",
         Path,
         "",
-        "enable authentication at the start, with this password for root",
+        "file with the password of the user root; enables authentication at the start",
     ),
 ];
 
@@ -515,24 +577,29 @@ const MONITORING: &[Setting] = &[
         "info",
         "lowest level to log",
     ),
-    Setting::supported("log-format", Choice(&["json", "console"]), "json", "json or console"),
+    Setting::supported(
+        "log-format",
+        Choice(&["json", "console"]),
+        "json",
+        "format of log lines: json or console",
+    ),
     Setting::supported(
         "log-outputs",
         List,
         "default",
-        "stderr, stdout, default (stderr), or file paths",
+        "where to write the log: stderr, stdout, default (which is stderr), or file paths",
     ),
     Setting::supported(
         "listen-metrics-urls",
         Urls,
         "",
-        "additional addresses for metrics and health checks",
+        "additional URLs to listen on for metrics and health checks",
     ),
     Setting::supported(
         "ui",
         Choice(&["off", "read", "write"]),
         "read",
-        "the web page at /: off, read, or write to let it change keys and leases",
+        "mode of the web UI at /: off, read, or write to let it change keys and leases",
     ),
     Setting::ignored("logger", Text, "zap", "there is only one logger"),
     Setting::ignored(
@@ -552,19 +619,20 @@ const MONITORING: &[Setting] = &[
         "metrics",
         Choice(&["basic", "extensive"]),
         "basic",
-        "extensive adds grpc_server_handling_seconds, the duration of calls",
+        "level of detail of the metrics; extensive adds grpc_server_handling_seconds, the \
+         duration of calls",
     ),
     Setting::supported(
         "warning-apply-duration",
         Duration,
         "100ms",
-        "log requests that take longer to apply, and reads that take longer",
+        "log a warning for each request that takes longer than this to apply or to read",
     ),
     Setting::supported(
         "warning-unary-request-duration",
         Duration,
         "300ms",
-        "log calls that take longer, with client and keys",
+        "log a warning, with the client and the keys, for each call that takes longer than this",
     ),
     Setting::supported(
         "enable-distributed-tracing",
@@ -576,7 +644,7 @@ const MONITORING: &[Setting] = &[
         "distributed-tracing-address",
         Text,
         "localhost:4317",
-        "host and port at which the collector takes OTLP over gRPC",
+        "host and port at which the collector accepts OTLP over gRPC",
     ),
     Setting::supported(
         "distributed-tracing-service-name",
@@ -588,13 +656,13 @@ const MONITORING: &[Setting] = &[
         "distributed-tracing-instance-id",
         Text,
         "",
-        "name of this instance in traces (\"\": --name)",
+        "name of this instance in traces; if empty, --name",
     ),
     Setting::supported(
         "distributed-tracing-sampling-rate",
         PER_MILLION,
         "0",
-        "calls per million that are traced, of those whose client has no trace",
+        "number of calls per million to trace, among those that are not part of a client's trace",
     ),
 ];
 
@@ -603,62 +671,66 @@ const BACKUPS: &[Setting] = &[
         "backup-url",
         Text,
         "",
-        "directory or s3://, gs:// or az:// URL for scheduled backups (\"\": none)",
+        "directory or s3://, gs:// or az:// URL for scheduled backups; if empty, no backups are \
+         made",
     ),
     Setting::supported("backup-interval", Duration, "1h", "time between two full backups"),
     Setting::supported(
         "backup-continuous",
         Bool,
         "false",
-        "upload the changes between full backups too",
+        "also make incremental backups between the full ones",
     ),
     Setting::supported(
         "backup-continuous-interval",
         Duration,
         "5s",
-        "time between two such uploads",
+        "time between two incremental backups",
     ),
     Setting::supported(
         "backup-keep",
         Integer { min: 1, max: 100_000 },
         "24",
-        "how many of the newest backups are kept",
+        "number of the newest full backups to keep",
     ),
     Setting::supported(
         "backup-keep-daily",
         Integer { min: 0, max: 100_000 },
         "7",
-        "for how many days the last backup of each day is kept as well",
+        "number of days for which the last full backup of each day is kept as well",
     ),
     Setting::supported(
         "backup-key-file",
         Path,
         "",
-        "file of age-keygen, which encrypts and authenticates backups (\"\": none)",
+        "file with the key that encrypts and authenticates backups, as written by age-keygen; if \
+         empty, backups are not encrypted",
     ),
     Setting::supported(
         "restore-from",
         Text,
         "",
-        "with auto: backup, or folder of backups, that a new cluster starts from",
+        "backup, or directory of backups, from which a new cluster bootstraps; needs \
+         --initial-cluster-state=auto",
     ),
     Setting::supported(
         "restore-to",
         Text,
         "newest",
-        "state to start from: a revision, or a time such as 2027-01-31T10:41:00Z",
+        "point that --restore-from restores: a revision, a time such as 2027-01-31T10:41:00Z, or \
+         newest",
     ),
     Setting::supported(
         "restore-standby",
         Bool,
         "false",
-        "make that cluster a standby for jangada migrate",
+        "make the cluster that --restore-from restores a standby for jangada migrate",
     ),
     Setting::supported(
         "allow-unauthenticated-backup",
         Bool,
         "false",
-        "let --restore-from name a file that was not written with the key",
+        "let --restore-from accept a file that was not written with the key in --backup-key-file",
     ),
 ];
 
@@ -667,7 +739,7 @@ const AUDIT: &[Setting] = &[
         "audit-log",
         Path,
         "",
-        "file for the audit log, or stdout (\"\": no audit log)",
+        "file for the audit log, or stdout; if empty, there is no audit log",
     ),
     Setting::supported(
         "audit-log-max-bytes",
@@ -679,25 +751,25 @@ const AUDIT: &[Setting] = &[
         "audit-log-max-backups",
         Integer { min: 1, max: 10_000 },
         "10",
-        "rotated files of the audit log that are kept",
+        "number of rotated files of the audit log to keep",
     ),
     Setting::supported(
         "audit-log-prefixes",
         List,
         "",
-        "record changes only of keys with these prefixes (\"\": of all keys)",
+        "record changes only of keys with these prefixes; if empty, of all keys",
     ),
     Setting::supported(
         "audit-log-exclude-prefixes",
         List,
         "",
-        "record no changes of keys with these prefixes",
+        "do not record changes of keys with these prefixes",
     ),
     Setting::supported(
         "audit-log-when-full",
         Choice(&["drop", "refuse"]),
         "drop",
-        "while the audit log cannot be written: drop lines, or refuse changes",
+        "what to do while the audit log cannot be written: drop its lines, or refuse changes",
     ),
 ];
 
@@ -706,19 +778,19 @@ const CONSUL: &[Setting] = &[
         "listen-consul-urls",
         Urls,
         "",
-        "addresses for Consul's HTTP API, such as http://127.0.0.1:8500",
+        "URLs to listen on for Consul's HTTP API, such as http://127.0.0.1:8500",
     ),
     Setting::supported(
         "listen-consul-dns",
         List,
         "",
-        "addresses for DNS queries about services, such as 127.0.0.1:8600",
+        "addresses to listen on for DNS queries about services, such as 127.0.0.1:8600",
     ),
     Setting::supported(
         "consul-check-networks",
         List,
         "",
-        "networks that health checks may reach (\"\": only TTL checks)",
+        "networks that health checks may connect to; if empty, only TTL checks are allowed",
     ),
     Setting::supported("consul-datacenter", Text, "dc1", "name of the datacenter"),
     Setting::supported("consul-domain", Text, "consul", "DNS domain of the services"),
@@ -733,13 +805,13 @@ const FEATURES: &[Setting] = &[
         "watch-progress-notify-interval",
         Duration,
         "10m",
-        "interval of progress notifications, for watches that request them",
+        "time between progress notifications, for watches that request them",
     ),
     Setting::ignored(
         "bootstrap-defrag-threshold-megabytes",
         COUNT,
         "0",
-        "a member defragments by itself",
+        "members defragment automatically",
     ),
     Setting::ignored("downgrade-check-time", Duration, "5s", "etcd cannot read this server's data"),
 ];
@@ -808,7 +880,7 @@ const OLDER: &[Setting] = &[
         "experimental-bootstrap-defrag-threshold-megabytes",
         COUNT,
         "0",
-        "a member defragments by itself",
+        "members defragment automatically",
     ),
     Setting::supported("experimental-max-learners", COUNT, "1", "same as --max-learners"),
     Setting::supported(
