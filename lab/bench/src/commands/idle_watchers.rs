@@ -55,7 +55,7 @@ fn measure(
     let problem = match measured {
         Ok(Ok(metrics)) => return Ok(metrics),
         Ok(Err(status)) => status.message().to_owned(),
-        Err(_) => format!("the run has not ended within {patience:?}; raise --patience"),
+        Err(_) => format!("the run has not ended within {patience:?}; raise --time-limit"),
     };
     Err(BenchError::Failed(format!(
         "{} has failed with {watchers} watchers: {problem}",

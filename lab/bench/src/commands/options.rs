@@ -31,7 +31,7 @@ Examples:
 --key-order is random, skewed (few keys are requested often) or sequential. With
 --rate, the latency includes the time that a request waits for a free client.")]
     Put(Load),
-    /// Read random keys; write some first.
+    /// Read random keys, after writing some.
     #[command(after_help = "\
 Examples:
   jangada bench get --clients 64
@@ -39,7 +39,7 @@ Examples:
     Get {
         #[command(flatten)]
         load: Load,
-        /// l: linearizable, s: serializable
+        /// Consistency of the reads: l for linearizable, or s for serializable
         #[arg(
             long,
             value_enum,
@@ -64,11 +64,11 @@ Reads are linearizable.")]
     Mixed {
         #[command(flatten)]
         load: Load,
-        /// Percentage of reads
+        /// Percentage of the requests that are reads
         #[arg(long, default_value_t = 90, value_parser = clap::value_parser!(u8).range(..=100))]
         reads: u8,
     },
-    /// Read ranges of keys; write some first.
+    /// Read ranges of keys, after writing some.
     #[command(after_help = "\
 Examples:
   jangada bench put --total 100000 --key-order sequential
@@ -76,10 +76,10 @@ Examples:
     Range {
         #[command(flatten)]
         load: Load,
-        /// Keys in each range
+        /// Number of keys in each range
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
         keys: u64,
-        /// l: linearizable, s: serializable
+        /// Consistency of the reads: l for linearizable, or s for serializable
         #[arg(
             long,
             value_enum,
@@ -110,7 +110,7 @@ Each endpoint has a watch with previous values. 10,000 objects are listed once a
 minute. The command compacts the whole store, by default every five minutes, so
 use a cluster for tests.")]
     Kubernetes(Load),
-    /// Kill or freeze the leader, and measure how long writes fail.
+    /// Kill or freeze the leader, and measure the failover time.
     #[command(after_help = "\
 Examples:
   jangada bench failover --dir jangada-dev   the leader of 'jangada dev'
@@ -132,20 +132,21 @@ Examples:
   jangada bench compare --operations get --at follower --delay 40ms
 
 Operations are put, get, serializable-get, txn, mixed, txn-or-get, range,
-keep-alive and kubernetes. Each run starts three members in a temporary folder
-in --dir, and first writes the keys that it reads. Without an etcd the command
-measures only Jangada. The main thread of a Jangada member is its event thread.")]
+keep-alive and kubernetes. Each run starts three members in a temporary
+directory in --dir, and first writes the keys that it reads. Without an etcd the
+command measures only Jangada. The main thread of a Jangada member is its event
+thread.")]
     Compare(Compare),
-    /// Print the table of the performance page, as Markdown.
+    /// Print the documentation's performance table, as Markdown.
     #[command(after_help = "\
 Examples:
   jangada bench table --etcd /opt/etcd/etcd > table.md
   jangada bench table --etcd /opt/etcd/etcd --output json
   jangada bench table --runs 1 --scale 0.02    only to see that it works
 
-Each run starts three members with default flags in a temporary folder in --dir,
-which needs 10 GB. The command takes about half an hour. Without an etcd it
-measures only Jangada. The exit status is 1 if a figure is not valid, because
+Each run starts three members with default flags in a temporary directory in
+--dir, which needs 10 GB. The command takes about half an hour. Without an etcd
+it measures only Jangada. The exit status is 1 if a figure is not valid, because
 requests failed.")]
     Table(Table),
     /// Measure the disk and the network of this machine.
@@ -166,10 +167,10 @@ Examples:
   jangada bench resume --etcd /opt/etcd/etcd
   jangada bench resume --watches 1000 --runs 5 --output json
 
-Each run starts one member in a temporary folder in --dir, writes a history and
-restarts the member. Then all watches resume from old revisions, each on its own
-connection and with previous values, as those of Kubernetes do. Each has only
-one event, at the end. Without an etcd the command measures only Jangada.")]
+Each run starts one member in a temporary directory in --dir, writes a history
+and restarts the member. Then all watches resume from old revisions, each on its
+own connection and with previous values, as those of Kubernetes do. Each has
+only one event, at the end. Without an etcd the command measures only Jangada.")]
     Resume(Resume),
     /// Create many idle watchers, and measure their memory.
     #[command(after_help = "\
@@ -178,10 +179,10 @@ Examples:
   jangada bench idle-watchers --watchers 50000 --layouts stream-each
 
 Layouts are one-stream and stream-each. Each run starts one member in a
-temporary folder in --dir, watches one key for each watcher on one connection,
-and checks that 100 of the watchers receive an event. Memory is the growth of
-RssAnon. With a stream for each watcher, etcd needs several gigabytes. Without
-an etcd the command measures only Jangada.")]
+temporary directory in --dir, watches one key for each watcher on one
+connection, and checks that 100 of the watchers receive an event. Memory is the
+growth of RssAnon. With a stream for each watcher, etcd needs several gigabytes.
+Without an etcd the command measures only Jangada.")]
     IdleWatchers(IdleWatchers),
     /// Read through watch caches, as Kubernetes does.
     #[command(after_help = "\
@@ -189,9 +190,9 @@ Examples:
   jangada bench watch-caches --etcd /opt/etcd/etcd
   jangada bench watch-caches --resources 1 --writers 1
 
-Each run starts three members in a temporary folder in --dir. Each resource has
-a watch that asks for progress every 100 ms, while clients write other keys. A
-read gets the revision, and waits until one of the watches has reached it.
+Each run starts three members in a temporary directory in --dir. Each resource
+has a watch that asks for progress every 100 ms, while clients write other keys.
+A read gets the revision, and waits until one of the watches has reached it.
 Without an etcd the command measures only Jangada.")]
     WatchCaches(WatchCaches),
     /// Open many idle connections, and measure their cost.
@@ -209,7 +210,7 @@ Examples:
   jangada bench snapshot
   jangada bench snapshot --keys 100000 --duration 5s --output json
 
-The command starts a cluster in a temporary folder in --dir.")]
+The command starts a cluster in a temporary directory in --dir.")]
     Snapshot(Snapshot),
     /// Measure how long a killed follower takes to serve again.
     #[command(after_help = "\
@@ -218,8 +219,8 @@ Examples:
   jangada bench restart --etcd /opt/etcd/etcd --keys 100000 --runs 3
 
 The command starts three members of Jangada and three of etcd in a temporary
-folder in --dir. It measures the time to the first linearizable read. Without an
-etcd it measures only Jangada.")]
+directory in --dir. It measures the time to the first linearizable read. Without
+an etcd it measures only Jangada.")]
     Restart(Restart),
     /// Measure how long a new learner takes to catch up.
     #[command(after_help = "\
@@ -227,9 +228,9 @@ Examples:
   jangada bench catch-up
   jangada bench catch-up --etcd /opt/etcd/etcd --delay 40ms
 
-Each run starts three members in a temporary folder in --dir, writes the keys,
-and adds a learner. By default they are 300 MB, so the learner needs a snapshot.
-Without an etcd the command measures only Jangada.")]
+Each run starts three members in a temporary directory in --dir, writes the
+keys, and adds a learner. By default they are 300 MB, so the learner needs a
+snapshot. Without an etcd the command measures only Jangada.")]
     CatchUp(CatchUp),
     /// Compare Jangada with etcd for objects of real size.
     #[command(after_help = "\
@@ -248,8 +249,8 @@ Scenarios:
   list        1 member, TLS: lists of 10,000 keys and puts, for --duration / 15
   join        3 members, 200,000 keys, 500 puts a second: a fourth catches up
 
-Each run starts one cluster at a time in a temporary folder in --dir. Memory is
-the peak of RssAnon. Without an etcd the command measures only Jangada.")]
+Each run starts one cluster at a time in a temporary directory in --dir. Memory
+is the peak of RssAnon. Without an etcd the command measures only Jangada.")]
     Objects(Objects),
     /// Measure many Raft groups in one process.
     #[command(after_help = "\
@@ -266,23 +267,23 @@ Scenarios:
   log    the size of the log while 10 groups write and all others are idle
   slow   the other groups' writes while one group's apply takes --stall
 
-Each run starts three hosts with default settings in a temporary folder in
+Each run starts three hosts with default settings in a temporary directory in
 --dir. Every group is a counter with a member on each host. The clients run at
 the leaders, and write commands of 128 B. By default, costs measures 1, 16, 256
-and 1000 groups, and log and slow 1000. The scenario log needs 4 GB of
-disk. The source of the host for --dragonboat is in lab/bench/dragonboat.")]
+and 1000 groups, and log and slow 1000. The scenario log needs 4 GB of disk. The
+source of the host for --dragonboat is in lab/bench/dragonboat.")]
     Groups(Groups),
     /// Run one host for 'jangada bench groups'.
     #[command(hide = true)]
     GroupsHost(GroupsHost),
-    /// Compare the ZooKeeper front with Apache ZooKeeper.
+    /// Compare 'jangada zookeeper' with Apache ZooKeeper.
     #[command(after_help = "\
 Examples:
   jangada bench zookeeper --zookeeper /opt/zookeeper/bin/zkServer.sh
   jangada bench zookeeper --runs 3 --output json
   jangada bench zookeeper --nodes 1000 --seconds 1 --warm-up 1s
 
-Each run starts three members with a default zoo.cfg in a temporary folder in
+Each run starts three members with a default zoo.cfg in a temporary directory in
 --dir. It measures setData and getData of 256 B, a killed leader, and the memory
 and the restart of a member with --nodes nodes. Without --zookeeper the command
 measures only Jangada.
@@ -296,28 +297,29 @@ Jangada's test suites takes the options of the JVM from that variable.")]
 /// Options of `bench zookeeper`.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Zookeeper {
-    /// Also measure this zkServer.sh
+    /// Also measure the ZooKeeper that this zkServer.sh starts
     #[arg(long, value_name = "PATH")]
     pub(super) zookeeper: Option<PathBuf>,
-    /// Number of nodes
+    /// Number of nodes with which memory and restarts are measured
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) nodes: u64,
-    /// Duration of each load
+    /// Seconds for which each load runs
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) seconds: u64,
     /// Duration of the warm-up
     #[arg(long, default_value = "20s", value_parser = duration, value_name = "TIME")]
     pub(super) warm_up: Duration,
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
     /// Time limit of each step
-    #[arg(long, default_value = "2m", value_parser = duration, value_name = "TIME")]
+    #[arg(long = "time-limit", alias = "patience", default_value = "2m", value_parser = duration,
+          value_name = "TIME")]
     pub(super) patience: Duration,
-    /// Directory on the disk to measure
+    /// Directory for the members' temporary data, on the disk to measure
     #[arg(long, default_value = ".")]
     pub(super) dir: PathBuf,
-    /// The first of nine ports
+    /// First of the nine consecutive ports that the members use
     #[arg(long, default_value_t = 5479, value_parser = clap::value_parser!(u16).range(1..=65_527))]
     pub(super) base_port: u16,
 }
@@ -325,10 +327,10 @@ pub(super) struct Zookeeper {
 /// Options of `bench groups`.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Groups {
-    /// Numbers of groups
+    /// Numbers of groups to measure, separated by commas [default: depends on the scenario]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(super) groups: Vec<usize>,
-    /// What to measure
+    /// Scenario to measure: costs, client, log or slow
     #[arg(
         long,
         value_enum,
@@ -337,31 +339,32 @@ pub(super) struct Groups {
         default_value = "costs"
     )]
     pub(super) scenario: GroupScenario,
-    /// Also measure this host of dragonboat
+    /// Also measure dragonboat, with this program as its host
     #[arg(long, value_name = "PATH")]
     pub(super) dragonboat: Option<PathBuf>,
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
-    /// Clients of all hosts
+    /// Number of clients on all hosts together
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) clients: u32,
     /// Duration of each measurement
     #[arg(long, default_value = "3s", value_parser = duration, value_name = "TIME")]
     pub(super) window: Duration,
-    /// Bytes to write, for log
+    /// Amount of data that the scenario log writes
     #[arg(long, default_value = "10GB", value_parser = size::<u64>, value_name = "SIZE")]
     pub(super) log_writes: u64,
-    /// Duration of the slow apply
+    /// Duration of the slow apply in the scenario slow
     #[arg(long, default_value = "5s", value_parser = duration, value_name = "TIME")]
     pub(super) stall: Duration,
     /// Time limit of each step
-    #[arg(long, default_value = "2m", value_parser = duration, value_name = "TIME")]
+    #[arg(long = "time-limit", alias = "patience", default_value = "2m", value_parser = duration,
+          value_name = "TIME")]
     pub(super) patience: Duration,
-    /// Directory on the disk to measure
+    /// Directory for the members' temporary data, on the disk to measure
     #[arg(long, default_value = ".")]
     pub(super) dir: PathBuf,
-    /// The first of six ports
+    /// First of the six consecutive ports that the hosts use
     #[arg(long, default_value_t = 5479, value_parser = clap::value_parser!(u16).range(1..=65_530))]
     pub(super) base_port: u16,
 }
@@ -397,28 +400,28 @@ pub(super) struct GroupsHost {
 /// Options of the commands that always start their own clusters, of Jangada and of etcd.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Clusters {
-    /// The etcd binary
+    /// Path or name of the etcd program to compare with
     #[arg(long, default_value = "etcd")]
     pub(super) etcd: PathBuf,
-    /// The Jangada binary [default: this one]
+    /// Path of the Jangada program to measure [default: this program]
     #[arg(long)]
     pub(super) jangada: Option<PathBuf>,
-    /// Directory on the disk to measure
+    /// Directory for the members' temporary data, on the disk to measure
     #[arg(long, default_value = ".")]
     pub(super) dir: PathBuf,
-    /// First port; etcd: 1000 higher
+    /// First port of Jangada's members. Those of etcd begin 1000 higher
     #[arg(long, default_value_t = 5479)]
     pub(super) base_port: u16,
-    /// For Jangada [default: the server's]
+    /// The --memory-budget of Jangada's members, such as 64MiB [default: the server's]
     #[arg(long, value_parser = size::<u64>, value_name = "SIZE")]
     pub(super) memory_budget: Option<u64>,
-    /// --quota-backend-bytes of all members
+    /// The --quota-backend-bytes of all members, such as 8GiB
     #[arg(long = "quota", value_parser = size::<u64>, value_name = "SIZE")]
     pub(super) quota_backend_bytes: Option<u64>,
-    /// Round trip between members
+    /// Round-trip time to add between the members, such as 40ms [default: none]
     #[arg(long, value_parser = duration, value_name = "TIME")]
     pub(super) delay: Option<Duration>,
-    /// Members reach each other at this address
+    /// IP address at which the members reach each other
     #[arg(long, value_name = "IP", conflicts_with = "delay")]
     pub(super) peer_host: Option<Ipv4Addr>,
 }
@@ -426,10 +429,10 @@ pub(super) struct Clusters {
 /// Options of `bench table`.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Table {
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
-    /// Shorten the loads to this share
+    /// Shorten the loads to this fraction, above 0 and at most 1
     #[arg(long, default_value_t = 1.0, value_parser = share, value_name = "SHARE")]
     pub(super) scale: f64,
     #[command(flatten)]
@@ -439,7 +442,7 @@ pub(super) struct Table {
 /// Options of `bench objects`.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Objects {
-    /// Scenarios [default: all]
+    /// Scenarios to run, from the list below, separated by commas [default: all]
     #[arg(
         long,
         value_enum,
@@ -451,18 +454,18 @@ pub(super) struct Objects {
     )]
     pub(super) scenarios: Vec<ObjectScenario>,
     /// Duration of a timed scenario
-    #[arg(long, default_value = "5m", value_parser = duration)]
+    #[arg(long, default_value = "5m", value_parser = duration, value_name = "TIME")]
     pub(super) duration: Duration,
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
-    /// Number of keys for bulk
+    /// Number of keys in the scenario bulk
     #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) keys: u64,
-    /// Number of members for bulk
+    /// Number of members in the scenario bulk, from 1 to 3
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=3))]
     pub(super) members: u16,
-    /// Size of a value
+    /// Size of each value, in bytes or with a unit
     #[arg(long, default_value = "4KiB", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
     #[command(flatten)]
@@ -486,10 +489,10 @@ pub(super) struct CatchUp {
     /// Number of keys
     #[arg(long, default_value_t = 20_000)]
     pub(super) keys: u64,
-    /// Size of a value
+    /// Size of each value, in bytes or with a unit
     #[arg(long, default_value = "15kB", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
     #[command(flatten)]
@@ -502,10 +505,10 @@ pub(super) struct Restart {
     /// Number of keys
     #[arg(long, default_value_t = 1_000_000)]
     pub(super) keys: u64,
-    /// Size of a value
+    /// Size of each value, in bytes or with a unit
     #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
     #[command(flatten)]
@@ -518,13 +521,14 @@ pub(super) struct Resume {
     /// Number of watches
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) watches: u64,
-    /// Size of the history
+    /// Size of the history, in bytes or with a unit
     #[arg(long, default_value = "40MB", value_parser = size::<u64>, value_name = "SIZE")]
     pub(super) history_bytes: u64,
     /// Time limit for catching up
-    #[arg(long, default_value = "30s", value_parser = duration)]
+    #[arg(long = "time-limit", alias = "patience", default_value = "30s", value_parser = duration,
+          value_name = "TIME")]
     pub(super) patience: Duration,
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
     #[command(flatten)]
@@ -541,9 +545,9 @@ pub(super) struct WatchCaches {
     #[arg(long, default_value_t = 64)]
     pub(super) writers: usize,
     /// Duration of each run
-    #[arg(long, default_value = "5s", value_parser = duration)]
+    #[arg(long, default_value = "5s", value_parser = duration, value_name = "TIME")]
     pub(super) duration: Duration,
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
     #[command(flatten)]
@@ -556,7 +560,8 @@ pub(super) struct IdleWatchers {
     /// Number of watchers
     #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) watchers: u64,
-    /// Layouts [default: both]
+    /// How watchers are put on streams: one-stream, stream-each, or both with a comma [default:
+    /// both]
     #[arg(
         long,
         value_enum,
@@ -568,9 +573,10 @@ pub(super) struct IdleWatchers {
     )]
     pub(super) layouts: Vec<Layout>,
     /// Time limit of each run
-    #[arg(long, default_value = "2m", value_parser = duration)]
+    #[arg(long = "time-limit", alias = "patience", default_value = "2m", value_parser = duration,
+          value_name = "TIME")]
     pub(super) patience: Duration,
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
     #[command(flatten)]
@@ -590,19 +596,20 @@ pub(super) struct Snapshot {
     /// Number of keys
     #[arg(long, default_value_t = 1_000_000)]
     pub(super) keys: u64,
-    /// Size of a value
+    /// Size of each value, in bytes or with a unit
     #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
-    /// Writing clients
+    /// Number of clients that write
     #[arg(long, default_value_t = 64)]
     pub(super) clients: usize,
-    /// Duration of the writes before it
-    #[arg(long, default_value = "10s", value_parser = duration)]
+    /// How long the clients write before the new member is added
+    #[arg(long, default_value = "10s", value_parser = duration, value_name = "TIME")]
     pub(super) duration: Duration,
-    /// Time limit for the new member
-    #[arg(long, default_value = "5m", value_parser = duration)]
+    /// Time limit for the new member to catch up
+    #[arg(long = "time-limit", alias = "patience", default_value = "5m", value_parser = duration,
+          value_name = "TIME")]
     pub(super) patience: Duration,
-    /// Directory on the disk to measure
+    /// Directory for the members' temporary data, on the disk to measure
     #[arg(long, default_value = ".")]
     pub(super) dir: PathBuf,
     /// The first member's client port
@@ -613,10 +620,10 @@ pub(super) struct Snapshot {
 /// Options of `bench compare`.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Compare {
-    /// Numbers of clients
+    /// Numbers of clients to measure, separated by commas
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,64,1000")]
     pub(super) clients: Vec<usize>,
-    /// Operations
+    /// Operations to measure, from the list below, separated by commas
     #[arg(
         long,
         value_enum,
@@ -626,19 +633,19 @@ pub(super) struct Compare {
         default_value = "put,get,serializable-get"
     )]
     pub(super) operations: Vec<Measurable>,
-    /// Ask only the leader, or only a follower
+    /// Send all requests to one member: leader or follower [default: all members]
     #[arg(long, value_enum, value_name = "ROLE", hide_possible_values = true)]
     pub(super) at: Option<Asked>,
     /// Duration of each run
-    #[arg(long, default_value = "5s", value_parser = duration)]
+    #[arg(long, default_value = "5s", value_parser = duration, value_name = "TIME")]
     pub(super) duration: Duration,
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
     /// Number of keys
     #[arg(long, default_value_t = 100_000, value_name = "N")]
     pub(super) key_space: u64,
-    /// Size of a value
+    /// Size of each value, in bytes or with a unit
     #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
     /// Time between compactions [default: 5s]
@@ -654,22 +661,22 @@ pub(super) struct Load {
     /// Number of clients
     #[arg(long, default_value_t = 64)]
     pub(super) clients: usize,
-    /// Connections [default: 16 at most]
+    /// Number of connections that the clients share [default: one for each client, up to 16]
     #[arg(long, value_name = "N")]
     pub(super) connections: Option<usize>,
     /// Stop after this many requests
     #[arg(long, conflicts_with = "duration")]
     pub(super) total: Option<u64>,
     /// Stop after this time [default: 10s]
-    #[arg(long, value_parser = duration)]
+    #[arg(long, value_parser = duration, value_name = "TIME")]
     pub(super) duration: Option<Duration>,
-    /// Requests per second, at a fixed rate
+    /// Send this many requests per second [default: as many as possible]
     #[arg(long, value_name = "REQUESTS")]
     pub(super) rate: Option<f64>,
     /// Number of keys
     #[arg(long, default_value_t = 100_000, value_name = "N")]
     pub(super) key_space: u64,
-    /// Order of the keys
+    /// Order in which keys are chosen: random, skewed or sequential
     #[arg(
         long,
         value_enum,
@@ -678,37 +685,37 @@ pub(super) struct Load {
         default_value = "random"
     )]
     pub(super) key_order: Keys,
-    /// Size of a value
+    /// Size of each value, in bytes or with a unit
     #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
-    /// Compact the whole store this often
+    /// Time between compactions of the whole store [default: none, or 5m for kubernetes]
     #[arg(long, value_parser = duration, value_name = "TIME")]
     pub(super) compact_interval: Option<Duration>,
     /// Connect only to the leader
     #[arg(long)]
     pub(super) target_leader: bool,
-    /// Server processes, to measure CPU and memory
+    /// Process IDs of the servers, separated by commas, to measure their CPU time and memory
     #[arg(long, value_delimiter = ',')]
     pub(super) pids: Vec<u32>,
-    /// Directory of a 'jangada dev' to measure
+    /// Measure the cluster that 'jangada dev' runs in this directory
     #[arg(long)]
     pub(super) dir: Option<PathBuf>,
-    /// Other servers, to print ratios
+    /// Also measure the cluster at these endpoints, and print the ratios
     #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',')]
     pub(super) compare: Vec<String>,
-    /// Their processes
+    /// Process IDs of the servers of --compare
     #[arg(long, value_name = "PIDS", value_delimiter = ',', requires = "compare")]
     pub(super) compare_pids: Vec<u32>,
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
-    /// Directory for the disk's baseline
+    /// Directory in which the disk's baseline is measured
     #[arg(long, alias = "floor-dir", value_name = "DIR", default_value = ".")]
     pub(super) baseline_dir: PathBuf,
-    /// Do not measure the baselines
+    /// Do not measure the baselines of the disk and the network
     #[arg(long, alias = "no-floor")]
     pub(super) no_baseline: bool,
-    /// Seed of keys and values
+    /// Seed of the random keys and values
     #[arg(long, default_value_t = 1)]
     pub(super) seed: u64,
 }
@@ -736,10 +743,10 @@ pub(super) enum Keys {
 /// Options of `bench failover`.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Failover {
-    /// Process of the leader
+    /// Process ID of the leader
     #[arg(long, required_unless_present_any = ["dir", "kills"], conflicts_with = "dir")]
     pub(super) pid: Option<u32>,
-    /// Directory of a 'jangada dev' to measure
+    /// Measure the cluster that 'jangada dev' runs in this directory
     #[arg(long)]
     pub(super) dir: Option<PathBuf>,
     /// Start a cluster, and kill its leader N times
@@ -749,31 +756,32 @@ pub(super) struct Failover {
     /// How the leader fails
     #[arg(long, value_enum, default_value_t = Fault::Kill)]
     pub(super) fault: Fault,
-    /// Also measure this etcd
+    /// Also measure this etcd program
     #[arg(long, value_name = "PROGRAM", requires = "kills")]
     pub(super) etcd: Option<PathBuf>,
-    /// Directory on the disk to measure
+    /// Directory for the members' temporary data, on the disk to measure
     #[arg(long, default_value = ".", requires = "kills")]
     pub(super) work_dir: PathBuf,
-    /// First port; etcd: 1000 higher
+    /// First port of Jangada's members. Those of etcd begin 1000 higher
     #[arg(long, default_value_t = 5479, requires = "kills")]
     pub(super) base_port: u16,
-    /// Writing clients
+    /// Number of clients that write
     #[arg(long, default_value_t = 8)]
     pub(super) writers: usize,
     /// Time limit of a write
-    #[arg(long, default_value = "100ms", value_parser = duration)]
+    #[arg(long, default_value = "100ms", value_parser = duration, value_name = "TIME")]
     pub(super) deadline: Duration,
-    /// Writes before the kill
-    #[arg(long, default_value = "2s", value_parser = duration)]
+    /// How long the clients write before the leader fails
+    #[arg(long, default_value = "2s", value_parser = duration, value_name = "TIME")]
     pub(super) before: Duration,
-    /// Writes afterwards
-    #[arg(long, default_value = "2s", value_parser = duration)]
+    /// How long the clients write after the failover
+    #[arg(long, default_value = "2s", value_parser = duration, value_name = "TIME")]
     pub(super) after: Duration,
-    /// Time limit for the new leader
-    #[arg(long, default_value = "30s", value_parser = duration)]
+    /// Time limit for the election of a new leader
+    #[arg(long = "time-limit", alias = "patience", default_value = "30s", value_parser = duration,
+          value_name = "TIME")]
     pub(super) patience: Duration,
-    /// Size of a value
+    /// Size of each value, in bytes or with a unit
     #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
 }
@@ -811,16 +819,16 @@ pub(super) enum Measurable {
 /// Options of `bench baseline`.
 #[derive(Args, Clone, Debug)]
 pub(super) struct BaselineBench {
-    /// Directory of a 'jangada dev' to compare
+    /// Also measure puts on the cluster that 'jangada dev' runs in this directory
     #[arg(long)]
     pub(super) dir: Option<PathBuf>,
-    /// Number of runs; prints medians
+    /// Number of runs, of which the medians are printed
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) runs: u32,
     /// Duration of the puts in each run
-    #[arg(long, default_value = "2s", value_parser = duration)]
+    #[arg(long, default_value = "2s", value_parser = duration, value_name = "TIME")]
     pub(super) duration: Duration,
-    /// Directory on the disk to measure
+    /// Directory in which the disk's baseline is measured
     #[arg(long, alias = "floor-dir", value_name = "DIR", default_value = ".")]
     pub(super) baseline_dir: PathBuf,
 }
@@ -828,19 +836,19 @@ pub(super) struct BaselineBench {
 /// Which servers are measured: those that are named, or clusters made for the purpose.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Measured {
-    /// Directory of a 'jangada dev' to measure
+    /// Measure the cluster that 'jangada dev' runs in this directory
     #[arg(long)]
     pub(super) dir: Option<PathBuf>,
-    /// Server processes, to measure CPU and memory
+    /// Process IDs of the servers, separated by commas, to measure their CPU time and memory
     #[arg(long, value_delimiter = ',')]
     pub(super) pids: Vec<u32>,
-    /// Compare new clusters of Jangada and this etcd
+    /// Start new clusters of Jangada and of this etcd program, and compare them
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["dir", "pids"])]
     pub(super) etcd: Option<PathBuf>,
-    /// Directory on the disk to measure
+    /// Directory for the members' temporary data, on the disk to measure
     #[arg(long, default_value = ".", requires = "etcd")]
     pub(super) work_dir: PathBuf,
-    /// First port; etcd: 1000 higher
+    /// First port of Jangada's members. Those of etcd begin 1000 higher
     #[arg(long, default_value_t = 5479, requires = "etcd")]
     pub(super) base_port: u16,
 }
@@ -861,16 +869,16 @@ pub(super) struct ConnectionsBench {
     /// Number of connections
     #[arg(long, default_value_t = 10_000)]
     pub(super) count: usize,
-    /// Open a watch on each
+    /// Open a watch on each connection
     #[arg(long)]
     pub(super) watchers: bool,
-    /// Writing clients
+    /// Number of clients that write
     #[arg(long, default_value_t = 4)]
     pub(super) writers: usize,
     /// Duration of each measurement
-    #[arg(long, default_value = "5s", value_parser = duration)]
+    #[arg(long, default_value = "5s", value_parser = duration, value_name = "TIME")]
     pub(super) duration: Duration,
-    /// Size of a value
+    /// Size of each value, in bytes or with a unit
     #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
 }
@@ -887,19 +895,19 @@ Prints the latency of the writes. Do not run it on a cluster that others use.";
 pub(super) struct HostileBench {
     #[command(flatten)]
     pub(super) measured: Measured,
-    /// Numbers of connections
+    /// Numbers of hostile connections to measure, separated by commas
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "0,1,4,32")]
     pub(super) connections: Vec<usize>,
-    /// Only watch from old revisions
+    /// Attack only with watches that start at old revisions
     #[arg(long)]
     pub(super) watches: bool,
-    /// Writing clients
+    /// Number of clients that write
     #[arg(long, default_value_t = 1)]
     pub(super) writers: usize,
     /// Duration of each run
-    #[arg(long, default_value = "5s", value_parser = duration)]
+    #[arg(long, default_value = "5s", value_parser = duration, value_name = "TIME")]
     pub(super) duration: Duration,
-    /// Size of a value
+    /// Size of each value, in bytes or with a unit
     #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
 }
@@ -921,20 +929,21 @@ pub(super) struct LeasesBench {
     /// Number of leases
     #[arg(long, default_value_t = 100_000)]
     pub(super) leases: u64,
-    /// Time until all of them expire
-    #[arg(long, default_value = "90s", value_parser = duration)]
+    /// Time after which all leases expire
+    #[arg(long, default_value = "90s", value_parser = duration, value_name = "TIME")]
     pub(super) end_after: Duration,
-    /// Writing clients
+    /// Number of clients that write
     #[arg(long, default_value_t = 16)]
     pub(super) writers: usize,
-    /// Duration of the writes before that
-    #[arg(long, default_value = "5s", value_parser = duration)]
+    /// How long the clients write before the first lease is granted
+    #[arg(long, default_value = "5s", value_parser = duration, value_name = "TIME")]
     pub(super) before: Duration,
-    /// Size of a value
+    /// Size of each value, in bytes or with a unit
     #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
-    /// Time limit for the deletion
-    #[arg(long, default_value = "5m", value_parser = duration)]
+    /// Time limit for the deletion of the leases' keys
+    #[arg(long = "time-limit", alias = "patience", default_value = "5m", value_parser = duration,
+          value_name = "TIME")]
     pub(super) patience: Duration,
 }
 
@@ -950,31 +959,31 @@ Examples:
 pub(super) struct WatchBench {
     #[command(flatten)]
     pub(super) measured: Measured,
-    /// Watchers
+    /// Number of watchers
     #[arg(long, default_value_t = 1000)]
     pub(super) watchers: usize,
-    /// Watch streams
+    /// Number of watch streams that the watchers share
     #[arg(long, default_value_t = 100)]
     pub(super) streams: usize,
-    /// Connections
+    /// Number of connections that the streams share
     #[arg(long, default_value_t = 16)]
     pub(super) connections: usize,
-    /// Streams that never read
+    /// Number of stalled streams, which never read their events
     #[arg(long, default_value_t = 1)]
     pub(super) stalled: usize,
-    /// Writing clients
+    /// Number of clients that write
     #[arg(long, default_value_t = 16)]
     pub(super) writers: usize,
     /// Duration of each run
-    #[arg(long, default_value = "10s", value_parser = duration)]
+    #[arg(long, default_value = "10s", value_parser = duration, value_name = "TIME")]
     pub(super) duration: Duration,
     /// Number of keys
     #[arg(long, default_value_t = 1000)]
     pub(super) key_space: u64,
-    /// Size of a value
+    /// Size of each value, in bytes or with a unit
     #[arg(long, default_value = "256B", value_parser = size::<usize>, value_name = "SIZE")]
     pub(super) val_size: usize,
-    /// Seed of the keys
+    /// Seed of the random keys
     #[arg(long, default_value_t = 1)]
     pub(super) seed: u64,
 }

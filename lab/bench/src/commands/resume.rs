@@ -102,7 +102,7 @@ async fn resume(cluster: &Cluster, revisions: u64, options: &Resume) -> Result<D
     };
     tokio::time::timeout(options.patience, all).await.unwrap_or_else(|_| {
         Err(Status::deadline_exceeded(format!(
-            "only {} of {} watches have caught up within {:?}; raise --patience",
+            "only {} of {} watches have caught up within {:?}; raise --time-limit",
             caught_up.len(),
             options.watches,
             options.patience

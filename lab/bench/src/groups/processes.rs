@@ -66,7 +66,7 @@ impl HostProcess {
             },
             Err(RecvTimeoutError::Timeout) => format!(
                 "has not finished the request {request:?} in {}; use fewer --groups, or a longer \
-                 --patience",
+                 --time-limit",
                 humantime::format_duration(patience)
             ),
             Err(RecvTimeoutError::Disconnected) => {

@@ -36,7 +36,7 @@ pub(super) enum ClientError {
     Disconnected(#[from] io::Error),
     #[error("a request has failed with the error code {0}")]
     Code(i32),
-    #[error("a member has not replied within --patience")]
+    #[error("a member has not replied within --time-limit")]
     Timeout,
     #[error("a session has expired")]
     Expired,

@@ -81,7 +81,7 @@ impl<'a> Ensemble<'a> {
             }
             tokio::time::sleep(POLL).await;
         }
-        Err(self.failed("the members have not agreed on a leader within --patience"))
+        Err(self.failed("the members have not agreed on a leader within --time-limit"))
     }
 
     pub(super) fn followers(&self, leader: usize) -> [usize; 2] {
