@@ -396,7 +396,7 @@ Example:
     /// Run a TCP proxy in front of the members.
     #[command(subcommand)]
     Gateway(Gateway),
-    /// Open a member's web UI with your client certificate.
+    /// Serve a member's web UI locally, using your certificate.
     #[command(after_help = "\
 Example:
   jangada ui --endpoints https://10.0.0.1:2379 \\

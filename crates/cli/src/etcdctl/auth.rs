@@ -61,8 +61,8 @@ pub(super) const ROLE: Command = Command::group(
         Command::new("get", "<role>", "Show the permissions of a role", get_role),
         Command::new(
             "grant-permission",
-            "<role> <read|write|readwrite> <key> [range_end]",
-            "Grant a permission to a role",
+            "<role> <type> <key> [range_end]",
+            "Grant a role a permission: read, write or readwrite",
             grant_permission,
         )
         .with_flags(&[FROM_KEY, PREFIX]),
