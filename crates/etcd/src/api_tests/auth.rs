@@ -3,6 +3,7 @@
 use jangada_kv::auth::{AuthCommand, TOKEN_KEY_BYTES, TokenKey};
 use jangada_kv::{AlarmAction, AlarmKind, Command, PutRequest};
 use jangada_ops::RequestError;
+use jangada_store::Store;
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
@@ -220,7 +221,7 @@ async fn a_long_read_that_fails_after_permissions_have_changed_hides_its_error()
     let enable = AuthCommand::Enable { key: TokenKey([1; TOKEN_KEY_BYTES]) };
 
     // The read may have taken its state while authentication was enabled.
-    let revision = jangada_store::MemberApi::store(&server.fake).read().auth().revision();
+    let revision = server.fake.store().read().auth().revision();
     let root = jangada_kv::auth::AuthInfo { user: "root".into(), revision };
     let disable = Command::Authenticated(root, Command::Auth(AuthCommand::Disable).into());
     server.fake.apply_meanwhile(Command::Auth(enable.clone()));

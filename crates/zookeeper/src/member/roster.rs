@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use jangada::NodeId;
 use jangada::raw::{CatchUp, Configuration, MemberChange, Status};
+use jangada_net::ConfigurationTag;
 use jangada_ops::joining::{Declared, Occupant, VisitResponse, VisitTransport};
 use jangada_ops::membership::{Connection, Member};
 use jangada_ops::{Application, Cluster, LocalMember, Runtime};
