@@ -33,7 +33,7 @@ fn main() -> Result<(), Failure> {
 
 #[test]
 fn every_member_counts_on() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let free = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("a port"));
     let ports = free.map(|listener| listener.local_addr().expect("it is bound").port());
     let nodes = [1, 2, 3].map(|id| start(id, ports, folder.path()).expect("it starts"));

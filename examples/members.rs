@@ -2,7 +2,7 @@
 //! leaves.
 //!
 //! Run it with `cargo run -p jangada --example members`. Usually each member is a process on its
-//! own machine; here they share one process and a folder.
+//! own machine; here they share one process and a directory.
 
 use jangada::{Config, Context, Node, NodeId, StateMachine};
 use serde::{Deserialize, Serialize};

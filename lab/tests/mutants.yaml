@@ -1,4 +1,4 @@
-# Known bugs that the tests of whole members find. `lab/mutants/src/mutant.rs` describes the
+# Mutants that the tests of whole members find. `lab/mutants/src/mutant.rs` describes the
 # form.
 mutants:
 
@@ -307,7 +307,7 @@ mutants:
     after: "terms.senders.iter().take(1).position("
 
 - name: fence_leaves_a_gap
-  bug: A hand-back removes the fence before the new folder is in its place
+  bug: A hand-back removes the fence before the new directory is in its place
   find: jangada sim --seed 0 --seeds 1000 --world move
   prints: ZooKeeper never starts empty
   edits:

@@ -103,7 +103,7 @@ pub struct DevMember {
 ///
 /// # Errors
 ///
-/// The folder holds no such cluster.
+/// The directory holds no such cluster.
 pub fn dev_members(folder: &Path) -> Result<Vec<DevMember>, Failure> {
     let members = ClusterFile::read(folder)?.members.into_iter();
     Ok(members.map(|member| DevMember { endpoint: member.endpoint, pid: member.pid }).collect())

@@ -91,7 +91,7 @@ fn hand_back(config: &Config) -> Result<(), Failure> {
         Ok(HandBack::Closed { ready, waiting, .. }) if waiting.is_empty() => {
             return Ok(writeln!(
                 io::stdout(),
-                "The servers {ready:?} have all writes in ZooKeeper's folders. On each, stop \
+                "The servers {ready:?} have all writes in ZooKeeper's directories. On each, stop \
                  Jangada and start ZooKeeper."
             )?);
         }
@@ -103,9 +103,11 @@ fn hand_back(config: &Config) -> Result<(), Failure> {
         Ok(HandBack::Closing) => "the ensemble has no quorum, and may still stop its writes once \
              it has one; start a majority of the servers, and repeat this command"
             .to_owned(),
-        Ok(HandBack::Asked) => "no member with a tree runs on this folder; start Jangada here, or \
-             run this command on another server"
-            .to_owned(),
+        Ok(HandBack::Asked) => {
+            "no member with a tree runs on this directory; start Jangada here, or run this \
+             command on another server"
+                .to_owned()
+        }
         Ok(HandBack::Refused(reason)) => format!("the ensemble goes on: {reason}"),
         Err(error) => error.to_string(),
     };

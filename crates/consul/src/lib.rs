@@ -2,7 +2,7 @@
 //! checks, keys with sessions and locks, and blocking queries.
 //!
 //! The front's state is ordinary keys of the store, which lie below `/consul/`. So backups,
-//! the web page and etcd's clients see it like any other. `docs/internals/consul.md` explains the
+//! the web UI and etcd's clients see it like any other. `docs/internals/consul.md` explains the
 //! design. The modules are layers, the highest first:
 //!
 //! | module | what it holds |

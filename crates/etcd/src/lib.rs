@@ -1,7 +1,7 @@
 //! etcd's v3 API, as a front of the replicated key-value store.
 //!
 //! This crate turns gRPC and HTTP requests into commands and reads, and the results into etcd's
-//! responses and errors. It also has etcd's tokens and snapshot files, and the web page, which is a
+//! responses and errors. It also has etcd's tokens and snapshot files, and the web UI, which is a
 //! client of the JSON gateway. No crate below it knows the protocol.
 //!
 //! `jangada_listen` hands a connection to `connection.rs`. A request then passes through

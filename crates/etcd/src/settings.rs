@@ -38,14 +38,14 @@ impl Default for WatchResponseLimits {
     }
 }
 
-/// What the member's web page may do (`--ui`).
+/// What the member's web UI may do (`--ui`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum UiMode {
     /// No page, and no samples for it.
     Off,
-    /// The page changes nothing.
+    /// The web UI changes nothing.
     Read,
-    /// The page can also write and delete keys, and revoke leases.
+    /// The web UI can also write and delete keys, and revoke leases.
     Write,
 }
 
@@ -87,7 +87,7 @@ pub struct Settings {
     pub learners_max: usize,
     /// Whether to serve the JSON gateway (`--enable-grpc-gateway`).
     pub grpc_gateway: bool,
-    /// What the web page may do (`--ui`). It is served only together with the gateway.
+    /// What the web UI may do (`--ui`). It is served only together with the gateway.
     pub ui: UiMode,
     /// The origins allowed to make cross-origin requests (`--cors`); `*` for all.
     pub cors: Vec<String>,
@@ -131,7 +131,7 @@ impl Default for Versions {
 }
 
 impl Settings {
-    /// Whether the web page is served. It is a client of the gateway, so with the gateway disabled
+    /// Whether the web UI is served. It is a client of the gateway, so with the gateway disabled
     /// it would reopen the API to browsers.
     #[must_use]
     pub fn has_page(&self) -> bool {

@@ -1,4 +1,4 @@
-# Known bugs of the etcd front. `lab/mutants/src/mutant.rs` describes the form.
+# Mutants of the etcd front. `lab/mutants/src/mutant.rs` describes the form.
 finders: [store world]
 mutants:
 

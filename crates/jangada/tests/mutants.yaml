@@ -1,4 +1,4 @@
-# Known bugs of a member and its sessions. `lab/mutants/src/mutant.rs` describes the form.
+# Mutants of a member and its sessions. `lab/mutants/src/mutant.rs` describes the form.
 finders: [tally world, store world]
 mutants:
 

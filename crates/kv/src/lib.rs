@@ -17,9 +17,9 @@
 //! All keys are in memory, and their newest values up to a limit. Of a superseded version, memory
 //! keeps only the revision, in four or twelve bytes. What memory lacks is read from the engine.
 //!
-//! The folders are layers, the highest first:
+//! The directories are layers, the highest first:
 //!
-//! | folder | what it holds |
+//! | directory | what it holds |
 //! |---|---|
 //! | `machine` | joins the others: the state's single writer, its readers, the engine's writer |
 //! | `watch` | watch streams, and the events that they share |
@@ -64,11 +64,11 @@ pub use data::validate::{
 };
 pub use data::versions::{CLUSTER_VERSION, COMMAND_VERSIONS, command_version_max};
 pub use engine::file::{
-    Replacement, ReplacementFile, VALUES_FOLDER, in_smallest_pieces, open_file, open_storage,
+    Replacement, ReplacementFile, VALUES_DIRECTORY, in_smallest_pieces, open_file, open_storage,
     rename_corrupt_file, request_verification,
 };
 pub use engine::import::{Import, ImportError, ImportMetadata, Imported};
-pub use engine::value_log::{Folder, ValueFile, ValueLogOptions};
+pub use engine::value_log::{ValueDirectory, ValueFile, ValueLogOptions};
 pub use engine::written::FileKind;
 pub use engine::{EngineError, IoCause, Storage};
 pub use index::visits::visited_records;

@@ -1,4 +1,4 @@
-# Known bugs of the key-value store. `lab/mutants/src/mutant.rs` describes the form.
+# Mutants of the key-value store. `lab/mutants/src/mutant.rs` describes the form.
 finders: [store histories]
 mutants:
 

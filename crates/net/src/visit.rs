@@ -148,7 +148,7 @@ impl Credentials {
     }
 }
 
-const NO_HANDLER: &str = "what listens there does not join by itself";
+const NO_HANDLER: &str = "what listens there does not join automatically";
 const UNPROVEN: &str = "the server there has another cluster secret, or has just stopped";
 
 impl Visits {

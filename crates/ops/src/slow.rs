@@ -49,7 +49,7 @@ pub struct SlowCall<'a> {
     pub response: Result<usize, &'a str>,
 }
 
-/// A slow call that is kept for the web page. The fields are those of [`SlowCall`].
+/// A slow call that is kept for the web UI. The fields are those of [`SlowCall`].
 #[derive(Clone, Debug)]
 pub struct RecentCall {
     /// When it ended.

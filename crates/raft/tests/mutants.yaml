@@ -1,4 +1,4 @@
-# Known bugs of the consensus module. `lab/mutants/src/mutant.rs` describes the form.
+# Mutants of the consensus module. `lab/mutants/src/mutant.rs` describes the form.
 finders: [random schedules, core world, model checker, tally world, store world]
 mutants:
 

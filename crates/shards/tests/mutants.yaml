@@ -1,4 +1,4 @@
-# Known bugs of balancers and of the port. `lab/mutants/src/mutant.rs` describes the form.
+# Mutants of balancers and of the port. `lab/mutants/src/mutant.rs` describes the form.
 mutants:
 
 - name: balancer_overshoots

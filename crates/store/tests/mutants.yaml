@@ -1,4 +1,4 @@
-# Known bugs of the store. `lab/mutants/src/mutant.rs` describes the form.
+# Mutants of the store. `lab/mutants/src/mutant.rs` describes the form.
 finders: [store world]
 mutants:
 

@@ -27,7 +27,7 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl MemoryDisk {
-    /// An empty folder.
+    /// An empty directory.
     #[must_use]
     pub fn new() -> MemoryDisk {
         MemoryDisk::default()

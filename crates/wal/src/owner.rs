@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn owner_returns_the_identity_of_the_log() {
         let disk = MemoryDisk::new();
-        assert_eq!(owner(&disk).expect("an empty folder can be read"), None);
+        assert_eq!(owner(&disk).expect("an empty directory can be read"), None);
         let identity = Identity { cluster: 7, member: 8, incarnation: 9, group: 0 };
         let created =
             Wal::create(disk.clone(), Options::default(), identity, Configuration::default());

@@ -1,4 +1,4 @@
-# Known bugs of the log. `lab/mutants/src/mutant.rs` describes the form.
+# Mutants of the log. `lab/mutants/src/mutant.rs` describes the form.
 finders: [crash points, corruption points, tally world, store world]
 mutants:
 

@@ -11,7 +11,7 @@
 //! | `state` | the replicated state, and its commands | no |
 //! | [`service`] | a member's connections: pipelines, watches, the expiry of sessions | no |
 //! | `machine` | the state machine that the library drives | its trait |
-//! | `import` | ZooKeeper's folders, snapshots and log | files, through a trait |
+//! | `import` | ZooKeeper's directories, snapshots and log | files, through a trait |
 //! | `config` | `zoo.cfg` | files |
 //! | `member` | bootstrap, joining, and the tasks beside the clients | yes |
 //! | `front` | the sockets of clients, the four-letter words, HTTP | yes |

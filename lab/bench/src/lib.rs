@@ -6,7 +6,7 @@
 //! - [`Bench`] has the commands, which start temporary clusters, run those loads and print tables.
 //!   The program `jangada` mounts it as `jangada bench`.
 //! - [`measure`] runs several subjects in turn and compares them. The commands use it, and so do
-//!   the programs in the folders `benches` and `library`.
+//!   the programs in the directories `benches` and `library`.
 //!
 //! The generator shares the host with the servers that it measures, so it takes few resources: one
 //! current-thread runtime, requests directly on HTTP/2 connections, no timer per request.

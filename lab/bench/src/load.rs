@@ -110,7 +110,8 @@ pub struct Options {
     pub stall: Duration,
     /// The servers' processes, to report the resources that they use.
     pub pids: Vec<u32>,
-    /// A folder on the servers' disk, to report how much the whole host has written to that disk.
+    /// A directory on the servers' disk, to report how much the whole host has written to that
+    /// disk.
     pub disk: Option<PathBuf>,
     /// The seed for keys and values.
     pub seed: u64,

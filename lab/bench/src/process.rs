@@ -51,9 +51,9 @@ pub fn main_thread_cpu(pid: u32) -> Option<Duration> {
     cpu_of(&std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/stat")).ok()?)
 }
 
-/// The bytes that the machine has written to the disk of this folder; `None` if the system does not
-/// report them. Those of a process (`write_bytes` in `/proc/<pid>/io`) are useless: they count a
-/// whole folio of a file, up to megabytes, whenever one byte of it changes, and miss the journal.
+/// The bytes that the machine has written to the disk of this directory; `None` if the system does
+/// not report them. Those of a process (`write_bytes` in `/proc/<pid>/io`) are useless: they count
+/// a whole folio of a file, up to megabytes, whenever one byte of it changes, and miss the journal.
 ///
 /// The file system is synced first, because a write that still waits in the page cache would
 /// otherwise count for whatever is measured next.

@@ -35,7 +35,7 @@ fn serve(play: &Play, opened: Option<&Recording>) -> Result<(), Failure> {
         Failure::Failed(format!("cannot listen on port {port}: {error}; choose one with --port"))
     })?;
     let url = server.url();
-    writeln!(io::stdout(), "Open {url} in a browser. Ctrl-C stops the page.")?;
+    writeln!(io::stdout(), "Open {url} in a browser. Ctrl-C stops serving it.")?;
     if !play.no_open && io::stdout().is_terminal() {
         let mut opener = Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });
         opener.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

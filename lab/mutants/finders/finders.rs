@@ -1,4 +1,4 @@
-//! The checks of this project, as finders of known bugs, the cheapest first.
+//! The checks of this project, as finders of mutants, the cheapest first.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

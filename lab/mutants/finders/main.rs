@@ -1,4 +1,4 @@
-//! Checks that look for known bugs, each by its name. `jangada-mutants` builds this program with
+//! Checks that look for mutants, each by its name. `jangada-mutants` builds this program with
 //! the bugs in it, and runs it for each of them.
 //!
 //! ```text

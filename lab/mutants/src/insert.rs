@@ -25,7 +25,7 @@ use crate::sources::Sources;
 
 /// Appended to each crate that has mutants, and followed by their names.
 const SWITCH: &str = r#"
-/// The known bug that is active in this process.
+/// The mutant that is active in this process.
 pub(crate) mod active_mutant {
     /// Its place among the names, counted from 1, and 0 for none.
     pub(crate) static NUMBER: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {

@@ -1,9 +1,9 @@
-//! Inserts known bugs, and runs the checks that must find them.
+//! Inserts mutants, and runs the checks that must find them.
 //!
-//! `cargo known-bugs --help` lists the options.
+//! `cargo mutation-test --help` lists the options.
 //!
-//! A *mutant* is a known bug. All are built into one copy of the sources, and `JANGADA_MUTANT=name`
-//! activates one at run time.
+//! A *mutant* is a deliberate bug. All are built into one copy of the sources, and
+//! `JANGADA_MUTANT=name` activates one at run time.
 
 mod copy;
 mod hunt;
@@ -22,7 +22,7 @@ use copy::Copy;
 use mutant::Mutant;
 use sources::Sources;
 
-/// Put known bugs into a copy of the sources, and run the checks that must find them
+/// Insert mutants into a copy of the sources, and run the checks that find them
 #[derive(Parser)]
 struct Arguments {
     /// The mutants to look for; all of them if none is named
@@ -42,7 +42,7 @@ struct Arguments {
     /// Look for those that a finder finds, and write the results to docs/internals/mutants.md
     #[arg(long, conflicts_with_all = ["names", "quick"])]
     write: bool,
-    /// Write the recordings of known bugs that `jangada play` shows
+    /// Write the recordings of mutants that `jangada play` shows
     #[arg(long, conflicts_with_all = ["names", "quick", "sound", "write"])]
     record: bool,
     /// Only check that these recordings are up to date

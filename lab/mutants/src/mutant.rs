@@ -1,4 +1,4 @@
-//! Known bugs as files, next to the checks that find them.
+//! Mutants as files, next to the checks that find them.
 //!
 //! Each folder of tests may have a file `mutants.yaml`:
 //!
@@ -34,7 +34,7 @@ use serde::Deserialize;
 
 use crate::sources::Sources;
 
-/// A known bug: its edits of the sources, and the checks that must find it.
+/// A deliberate bug: its edits of the sources, and the checks that must find it.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Mutant {

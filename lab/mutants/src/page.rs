@@ -13,7 +13,7 @@ pub(crate) fn write(hunts: &[Hunt<'_>], all: &[Mutant]) -> Result<(), String> {
 fn page(hunts: &[Hunt<'_>], all: &[Mutant]) -> String {
     let found = hunts.iter().filter(|hunt| hunt.is_found()).count();
     let numbers = format!(
-        "{} bugs are put back. Finders find {found} of them within a minute from every start.\n\n",
+        "{} mutants are tested. Finders find {found} of them within a minute from every start.\n\n",
         hunts.len()
     );
     let rows = hunts.iter().map(row).collect::<String>();
@@ -43,17 +43,17 @@ fn command_row(mutant: &Mutant) -> Option<String> {
     Some(format!("| {} | `{}` | `{command}` |\n", mutant.bug, mutant.name))
 }
 
-const INTRODUCTION: &str = "# Known bugs
+const INTRODUCTION: &str = "# Mutation testing
 
 Bugs that other Raft systems and stores have shipped, and some that this design invites. Each is a
 *mutant*: `jangada-mutants` puts it into a copy of the sources, and the checks must find it within a
 minute. This tests the checks, not the code. The shipped sources contain none of them.
 
 ```sh
-cargo known-bugs --quick                # those found within seconds
-cargo known-bugs half_is_a_quorum       # one bug, and what its finder saw
-cargo known-bugs --write                # all that finders find; writes this page
-cargo known-bugs --commands             # all that the commands below find
+cargo mutation-test --quick                # those found within seconds
+cargo mutation-test half_is_a_quorum       # one mutant, and what its finder saw
+cargo mutation-test --write                # all that finders find; writes this page
+cargo mutation-test --commands             # all that the commands below find
 ```
 
 These *finders* (`lab/mutants/finders`) look for them:

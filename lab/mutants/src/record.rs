@@ -1,4 +1,4 @@
-//! Records the stories in which `jangada play` shows a known bug.
+//! Records the stories in which `jangada play` shows a mutant.
 //!
 //! Each story in `lab/play/recordings` is named after its mutant. Its recording is the file next
 //! to it, together with the mutant's edits.
@@ -42,7 +42,7 @@ pub(crate) fn record(mutants: &[Mutant], copy: &Copy, mode: Mode) -> Result<bool
             std::fs::write(&file, recording).map_err(|error| format!("{name}: {error}"))?;
             println!("{name}: recorded");
         } else {
-            println!("{name}: the recording is outdated; run cargo known-bugs --record");
+            println!("{name}: the recording is outdated; run cargo mutation-test --record");
             are_equal = false;
         }
     }

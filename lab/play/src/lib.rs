@@ -1,7 +1,7 @@
 //! `jangada play`: a page on which to watch Raft and to break it. `docs/internals/play.md` is its
 //! guide.
 //!
-//! The page decides nothing. It shows a [`Recording`] of the shipped members, made in one of two
+//! The web UI decides nothing. It shows a [`Recording`] of the shipped members, made in one of two
 //! ways:
 //!
 //! - A [`Script`] acts on the simulator's sandbox. A guided story is a script. So is free play:
@@ -15,7 +15,7 @@
 //! | `recording` | turning observations into frames and messages in flight |
 //! | `reasons` | saying what a step decided, and why |
 //! | `rules` | the paper's section and the function behind each reason |
-//! | `stories` | the guided stories, and the recordings of known bugs |
+//! | `stories` | the guided stories, and the recordings of mutants |
 //! | `server` | HTTP on loopback |
 
 mod reasons;

@@ -2,7 +2,7 @@
 //!
 //! This file decides nothing. Each decision is read from the step's outputs and from the state
 //! after it. The reason is a fact about the state before it. If that fact contradicts the decision,
-//! as in a build with a known bug, the sentence says so.
+//! as in a build with a mutant, the sentence says so.
 
 use jangada_raft::{
     AppendOutcome, AppendRequest, AppendResponse, Configuration, Index, Input, LogId, Message,

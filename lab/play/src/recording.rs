@@ -197,8 +197,8 @@ impl Recording {
         self.violation.clone().or_else(|| self.failure.clone()).map_or(Ok(()), Err)
     }
 
-    /// The recording as the page reads it. Each frame has a line of its own, so that two recordings
-    /// can be compared by lines.
+    /// The recording as the web UI reads it. Each frame has a line of its own, so that two
+    /// recordings can be compared by lines.
     #[must_use]
     pub fn to_json(&self) -> String {
         let json = serde_json::to_string(self).expect("all keys are strings or numbers");

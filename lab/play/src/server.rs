@@ -49,7 +49,7 @@ const FILES: [(&str, &str, &str); 5] = [
     ("/icon.svg", "image/svg+xml", include_str!("../page/icon.svg")),
 ];
 
-/// The page's server, before it serves.
+/// The web UI's server, before it serves.
 #[derive(Debug)]
 pub struct Server {
     listener: std::net::TcpListener,
@@ -59,7 +59,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens on a port of 127.0.0.1, or on any free one if `port` is 0. The page starts with
+    /// Listens on a port of 127.0.0.1, or on any free one if `port` is 0. The web UI starts with
     /// `opened`, if there is one.
     ///
     /// # Errors
@@ -71,7 +71,7 @@ impl Server {
         Ok(Server { address: listener.local_addr()?, listener, opened })
     }
 
-    /// The URL of the page.
+    /// The URL of the web UI.
     #[must_use]
     pub fn url(&self) -> String {
         format!("http://{}/", self.address)

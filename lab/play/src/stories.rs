@@ -1,7 +1,7 @@
 //! The guided stories.
 //!
-//! The server runs most of them when the page asks. A story about a known bug needs a build that
-//! has the bug, so it is served from a recording. `cargo known-bugs --record` makes
+//! The server runs most of them when the web UI asks. A story about a mutant needs a build that
+//! has the bug, so it is served from a recording. `cargo mutation-test --record` makes
 //! these recordings.
 
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::script::Script;
 
 pub(crate) struct Story {
-    /// The name of its file. That of a recorded story is the name of the known bug.
+    /// The name of its file. That of a recorded story is the name of the mutant.
     pub(crate) name: &'static str,
     pub(crate) text: &'static str,
     pub(crate) recording: Option<&'static str>,

@@ -58,7 +58,7 @@ pub(crate) struct Cluster {
     log: RefCell<Vec<Option<Bytes>>>,
     term: Cell<u64>,
     /// A store that applies each entry as soon as it is committed.
-    witness: Member,
+    reference: Member,
     /// The state at each index from 1 on, with the time of its commit.
     pub(crate) history: RefCell<Vec<(u64, Contents)>>,
     pub(crate) members: Vec<Member>,
@@ -163,15 +163,15 @@ impl Cluster {
     }
 
     fn new(id: u64, disk: &SimDisk, setup: Setup) -> Cluster {
-        let witness = Member::on(disk.durable_copy(), 0, &setup);
+        let reference = Member::on(disk.durable_copy(), 0, &setup);
         Cluster {
             id,
             origin: disk.durable_copy(),
             was_set_back: false,
             log: RefCell::default(),
             term: Cell::default(),
-            history: RefCell::new(vec![(now_us(), Contents::of(&witness.reader()))]),
-            witness,
+            history: RefCell::new(vec![(now_us(), Contents::of(&reference.reader()))]),
+            reference,
             members: (1..=setup.size)
                 .map(|id| Member::on(disk.durable_copy(), id, &setup))
                 .collect(),
@@ -201,7 +201,7 @@ impl Cluster {
 
     /// The newest committed state.
     pub(crate) fn contents(&self) -> Contents {
-        Contents::of(&self.witness.reader())
+        Contents::of(&self.reference.reader())
     }
 
     /// Kills a member's process, and starts it from what its store has persisted.
@@ -226,7 +226,7 @@ impl Cluster {
         tracing::info!(
             "m{number} of {:x} leads after index {}",
             self.id,
-            self.witness.applied.get()
+            self.reference.applied.get()
         );
         self.append(None);
         self.apply(leader);
@@ -238,7 +238,7 @@ impl Cluster {
     }
 
     pub(crate) fn lineage(&self) -> Lineage {
-        Lineage::decode(&self.witness.reader().read().lineage())
+        Lineage::decode(&self.reference.reader().read().lineage())
     }
 
     fn leads(&self, member: &Member) -> bool {
@@ -292,7 +292,7 @@ impl Cluster {
             3 if one_in(2) => Command::Auth(AuthCommand::RoleDelete { role }),
             3 => Command::Auth(AuthCommand::RoleAdd { role }),
             4 => {
-                let revision = self.witness.reader().read().revision() - id + 1;
+                let revision = self.reference.reader().read().revision() - id + 1;
                 Command::Compact { revision, physical: false }
             }
             5..9 => {
@@ -309,8 +309,8 @@ impl Cluster {
 
     fn append(&self, command: Option<Bytes>) {
         self.log.borrow_mut().push(command);
-        self.apply(&self.witness);
-        self.history.borrow_mut().push((now_us(), Contents::of(&self.witness.reader())));
+        self.apply(&self.reference);
+        self.history.borrow_mut().push((now_us(), Contents::of(&self.reference.reader())));
     }
 
     /// Lets a member apply the whole log.

@@ -6,8 +6,8 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use jangada::driver::{Bound, Overshoot};
 use jangada_kv::{
-    COMMAND_VERSION, Command, EngineError, EngineWriter, Folder, Options, ReadHandle, Replacement,
-    StepResult, Storage, StorageBackend, ValueFile, ValueLogOptions, WriteHandle,
+    COMMAND_VERSION, Command, EngineError, EngineWriter, Options, ReadHandle, Replacement,
+    StepResult, Storage, StorageBackend, ValueDirectory, ValueFile, ValueLogOptions, WriteHandle,
     in_smallest_pieces,
 };
 use jangada_raft::NodeId;
@@ -155,7 +155,7 @@ pub fn open_storage(disk: &DiskHandle) -> io::Result<Storage> {
 /// The value log's folder: the files of a simulated disk whose names have [`VALUES_PREFIX`].
 struct SimFolder(DiskHandle);
 
-impl Folder for SimFolder {
+impl ValueDirectory for SimFolder {
     fn list(&self) -> io::Result<Vec<String>> {
         let own = |name: &String| name.strip_prefix(VALUES_PREFIX).map(str::to_owned);
         Ok(self.0.list()?.iter().filter_map(own).collect())

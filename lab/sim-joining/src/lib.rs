@@ -58,7 +58,7 @@ impl Scenario for JoiningScenario {
     }
 
     fn about(&self) -> &'static str {
-        "servers that join by themselves, and an operator's mistakes; runs twelve times as long"
+        "servers that join automatically, and an operator's mistakes; runs twelve times as long"
     }
 
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {

@@ -29,8 +29,12 @@ fn there_is_one_cluster_whatever_the_operator_does() {
 
 #[test]
 fn no_write_is_lost_on_the_way_from_zookeeper_and_back() {
-    let events =
-        ["gives damaged files up", "loses a sender", "crashes in a folder", "folders handed back"];
+    let events = [
+        "gives damaged files up",
+        "loses a sender",
+        "crashes in a directory",
+        "directories handed back",
+    ];
     holds(&MoveScenario, 20, &events);
 }
 

@@ -38,7 +38,7 @@ const CREATION_ONE_IN: u64 = 3;
 pub(crate) enum Departure {
     /// A host is drained, and stays in the cluster.
     Drain,
-    /// A host is drained and removed, and stops by itself.
+    /// A host is drained and removed, and stops on its own.
     Removal,
     /// Two hosts of one range are lost for good.
     Loss,

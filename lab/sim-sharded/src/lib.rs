@@ -1,7 +1,8 @@
 //! Tests a sharded service in a simulated cluster: see [`ShardSimulation`].
 //!
-//! Each host runs the shipped [`Host`](jangada::host::Host) and log, and the directory, router and
-//! agent of [`jangada_shards`], on the simulated disks, network and clocks of [`jangada_sim`].
+//! Each host runs the shipped [`Host`](jangada::host::Host) and log, and the shard directory,
+//! router and agent of [`jangada_shards`], on the simulated disks, network and clocks of
+//! [`jangada_sim`].
 //!
 //! | part | responsible for |
 //! |---|---|
@@ -12,12 +13,11 @@
 //! | `backups`, `restored` | backups of the shards, and the logs of groups that are restored |
 //! | `simulation`, `application`, `machine` | the user's service, and how the hosts run it |
 //! | `store` | the service of the world `sharded` |
-//! | `executor`, `calls`, `clients`, `operator` | requests, as futures of real clients and handles |
-//! | `model` | an unsplit state, with which all replies are compared |
-//! | `chaos`, `upgrades` | faults; other programs on the hosts |
-//! | `checker`, `rest` | what must hold at every step, and once the faults have stopped |
-//! | `journal`, `report` | the timeline, the counts and the result of a run |
-//! | [`histories`] | scripted runs, each of which repeats a failure of another system |
+//! | `executor`, `calls`, `clients`, `operator` | requests, as futures of real clients and handles
+//! | | `model` | an unsplit state, with which all replies are compared | | `chaos`, `upgrades` |
+//! faults; other programs on the hosts | | `checker`, `rest` | what must hold at every step, and
+//! once the faults have stopped | | `journal`, `report` | the timeline, the counts and the result
+//! of a run | | [`histories`] | scripted runs, each of which repeats a failure of another system |
 
 pub mod histories;
 

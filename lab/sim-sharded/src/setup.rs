@@ -181,8 +181,8 @@ impl fmt::Display for Setup {
         let on_off = |is_on: bool| if is_on { "on" } else { "off" };
         write!(
             f,
-            "{} hosts, {} founders, {} root voters, {} zones, {:?}, {} event threads, fast path {}, leader \
-             balancing {}, machines {:?}, segments of {} bytes, log limit {}",
+            "{} hosts, {} initial hosts, {} root voters, {} zones, {:?}, {} event threads, \
+             fast path {}, leader balancing {}, machines {:?}, segments of {} bytes, log limit {}",
             self.hosts,
             self.founders(),
             self.root_voters,

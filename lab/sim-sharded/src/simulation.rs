@@ -37,7 +37,7 @@ const BORDERS_MAX: usize = 32;
 /// Into about how many ranges the balancer splits that state.
 const RANGES: u64 = 5;
 
-/// Runs a [`Shard`] on five to seven simulated hosts, with the shipped directory, router and
+/// Runs a [`Shard`] on five to seven simulated hosts, with the shipped shard directory, router and
 /// client. Shards are created, split, moved, backed up, restored and deleted, while the network
 /// fails, and hosts crash, leave or are lost for good.
 ///

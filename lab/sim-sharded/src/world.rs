@@ -81,7 +81,7 @@ pub(crate) enum Event {
     Responded(oneshot::Sender<Response>, Option<Box<Response>>),
     /// The operator begins an operation.
     Operate,
-    /// The operator adds the host that is no founder.
+    /// The operator adds the host that is not an initial host.
     AddHost,
     /// Hosts may be lost for good, while a range changes that is on these.
     Lose(Vec<NodeId>),

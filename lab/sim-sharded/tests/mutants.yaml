@@ -1,4 +1,4 @@
-# Known bugs of hosts with many groups. `lab/mutants/src/mutant.rs` describes the form.
+# Mutants of hosts with many groups. `lab/mutants/src/mutant.rs` describes the form.
 finders: [sharded histories, sharded world]
 mutants:
 
@@ -304,7 +304,7 @@ mutants:
     after: "!own.is_valid_in(root.term) && false"
 
 - name: recovery_overlooks_a_new_host
-  bug: A host that has missed another one's addition is forced, and begins a second cluster
+  bug: A host that has missed another one's addition is forced, and causes a split brain
   finders: [sharded histories]
   prints: only the named hosts are given up
   edits:

@@ -7,7 +7,7 @@ use jangada::raw::{ForceError, OwnStateError, StartError};
 use jangada_raft::NodeId;
 use jangada_wal::{OpenError, WalError};
 
-/// Why a process ends by itself, or does not start.
+/// Why a process ends on its own, or does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ExitReason {
     /// A file other than the log's has failed.

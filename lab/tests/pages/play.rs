@@ -141,7 +141,7 @@ async fn a_known_bug_is_compared_with_the_shipped_code(page: &Page, browser: &Br
         skip(browser).await;
     }
     assert_eq!(browser.text("#stage .leader .term").await, "term 1\nterm 1");
-    browser.screenshot("play-known-bug").await;
+    browser.screenshot("play-mutant").await;
     browser.click("#show-bug").await;
     browser.wait_for_text("#code", "is_response || self.stable.is_hard_state_durable()").await;
     browser.click("#close").await;

@@ -19,7 +19,7 @@ use super::until;
 /// The time limit of an HTTP request, longer than any single response takes. Callers then retry.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
-/// The flag of members that join by themselves, and their files in the cluster's folder.
+/// The flag of members that join automatically, and their files in the cluster's folder.
 const AUTO: &str = "--initial-cluster-state=auto";
 const MEMBERS_FILE: &str = "members";
 const SECRET_FILE: &str = "secret";
@@ -73,7 +73,7 @@ impl Plan {
         Plan::new(Program::Jangada, members).flag("reported-version", &etcd.version)
     }
 
-    /// Members that join by themselves. All are declared, until [`Cluster::declare`] changes that.
+    /// Members that join automatically. All are declared, until [`Cluster::declare`] changes that.
     pub(crate) fn joining(members: usize) -> Plan {
         let mut plan = Plan::new(Program::Jangada, members);
         plan.flags.push(AUTO.to_owned());

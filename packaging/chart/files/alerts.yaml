@@ -47,7 +47,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The alarm {{ $labels.alarm_type }} stops the writes of {{ $labels.job }}.
-          description: The web page of any member says what to do.
+          description: The web UI of any member says what to do.
       - alert: JangadaQuotaNearlyReached
         expr: >-
           etcd_mvcc_db_total_size_in_use_in_bytes{job="jangada"}
@@ -56,7 +56,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota."
-          description: The view Usage of the web page shows what fills it.
+          description: The view Usage of the web UI shows what fills it.
       - alert: JangadaIndexNearLimit
         expr: >-
           jangada_index_bytes{job="jangada"} / (jangada_index_limit_bytes{job="jangada"} > 0) > 0.8
@@ -71,7 +71,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The disk of the member {{ $labels.server_id }} is full.
-          description: Free some space. The member then catches up by itself.
+          description: Free some space. The member then catches up automatically.
       - alert: JangadaSlowDisk
         expr: >-
           histogram_quantile(0.99,
@@ -88,7 +88,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} rejects clients at its limit of {{ $labels.limit }}."
-          description: The view Clients of its web page names them.
+          description: The view Clients of its web UI names them.
       - alert: JangadaBackupOverdue
         expr: >-
           min by (namespace, job) (jangada_backup_age_seconds{job="jangada"}
@@ -188,7 +188,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A member of {{ $labels.job }} has lost its data, or had outdated data.
-          description: It joins again by itself. The log of {{ $labels.instance }} names it.
+          description: It joins again automatically. The log of {{ $labels.instance }} names it.
       - alert: JangadaServerWaits
         expr: jangada_declared_servers_waiting{job="jangada"} > 0
         for: 15m

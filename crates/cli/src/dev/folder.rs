@@ -32,7 +32,7 @@ impl Folder {
             let empty = fs::read_dir(path).map_err(unusable)?.next().is_none();
             if !marked && !empty {
                 return Err(failed(
-                    "this folder is not empty and was not made by 'jangada dev', so it is left \
+                    "this directory is not empty and was not made by 'jangada dev', so it is left \
                      alone; choose another with --dir"
                         .to_owned(),
                 ));
@@ -101,7 +101,9 @@ fn is_locked(path: &Path) -> bool {
 /// Fails if the `jangada dev` that has written `file` still runs, or one of its members.
 fn refuse_running(directory: &Path, file: &ClusterFile) -> Result<(), String> {
     let in_use = |pid: u32| {
-        format!("process {pid} still uses this folder; stop it first, or choose another with --dir")
+        format!(
+            "process {pid} still uses this directory; stop it first, or choose another with --dir"
+        )
     };
     if is_locked(directory) {
         return Err(in_use(file.pid));
@@ -146,18 +148,18 @@ mod tests {
             peer: member.peer(),
         });
         let file = ClusterFile { pid: u32::MAX, members: members.collect() };
-        file.write(path).expect("a writable folder");
-        fs::write(path.join("kept"), "data").expect("a writable folder");
+        file.write(path).expect("a writable directory");
+        fs::write(path.join("kept"), "data").expect("a writable directory");
     }
 
     #[test]
     fn a_foreign_folder_is_left_alone() {
         let home = tempfile::tempdir().expect("a temporary directory");
         let precious = home.path().join("precious");
-        fs::write(&precious, "data").expect("a writable folder");
+        fs::write(&precious, "data").expect("a writable directory");
         for fresh in [false, true] {
             let failure = Folder::prepare(home.path(), fresh, &plan(3));
-            let description = failure.expect_err("a foreign folder").to_string();
+            let description = failure.expect_err("a foreign directory").to_string();
             assert!(description.contains("was not made by 'jangada dev'"), "{description}");
         }
         assert!(precious.exists(), "dev invariant 1");
@@ -167,7 +169,7 @@ mod tests {
     fn a_new_folder_is_marked_at_once() {
         let home = tempfile::tempdir().expect("a temporary directory");
         let path = home.path().join("a").join("b");
-        let folder = Folder::prepare(&path, false, &plan(3)).expect("a new folder");
+        let folder = Folder::prepare(&path, false, &plan(3)).expect("a new directory");
         assert!(ClusterFile::path(folder.path()).exists());
     }
 
@@ -180,7 +182,7 @@ mod tests {
         assert!(kept.exists());
         let failure = Folder::prepare(home.path(), false, &plan(5)).expect_err("others");
         assert!(failure.to_string().contains("delete it with --fresh"), "{failure}");
-        Folder::prepare(home.path(), true, &plan(5)).expect("a fresh folder");
+        Folder::prepare(home.path(), true, &plan(5)).expect("a fresh directory");
         assert!(!kept.exists());
     }
 
@@ -190,8 +192,8 @@ mod tests {
         used(home.path(), 3);
         let assert_refused = || {
             let failure = Folder::prepare(home.path(), true, &plan(3));
-            let description = failure.expect_err("the folder is in use").to_string();
-            assert!(description.contains("still uses this folder"), "{description}");
+            let description = failure.expect_err("the directory is in use").to_string();
+            assert!(description.contains("still uses this directory"), "{description}");
             assert!(home.path().join("kept").exists());
         };
 
@@ -199,7 +201,7 @@ mod tests {
         assert_refused();
 
         // A member outlives its parent.
-        let output_of_member = running.open_log("m2").expect("a writable folder");
+        let output_of_member = running.open_log("m2").expect("a writable directory");
         drop(running);
         assert_refused();
 

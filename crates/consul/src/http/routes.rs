@@ -104,7 +104,7 @@ impl Request<'_> {
         let path = path.map_err(|_| Error::bad_request("The path is not UTF-8"))?;
         let Some(path) = path.strip_prefix("/v1/") else {
             return Err(Error::not_found(
-                "Jangada serves Consul's API below /v1/. Its web page is on the client port.",
+                "Jangada serves Consul's API below /v1/. Its web UI is on the client port.",
             ));
         };
         self.parameters.check_scope(self.settings)?;

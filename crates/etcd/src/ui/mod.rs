@@ -148,9 +148,9 @@ fn permit(mode: UiMode, method: Method) -> Result<(), Status> {
         M::UserList | M::UserGet | M::RoleList | M::RoleGet => Ok(()),
         M::Txn | M::LeaseRevoke if mode == UiMode::Write => Ok(()),
         M::Txn | M::LeaseRevoke => Err(Status::permission_denied(
-            "the page is read-only; start the member with --ui=write to change that",
+            "the web UI is read-only; start the member with --ui=write to change that",
         )),
-        _ => Err(Status::permission_denied("the page does not use this method; call it at /v3/")),
+        _ => Err(Status::permission_denied("the web UI does not use this method; call it at /v3/")),
     }
 }
 

@@ -544,7 +544,7 @@ const otherPages = ({ members, own }, fragment = "") => members
 
 function failureNotice() {
   const { failure, cluster, clusterAt } = state;
-  const stale = cluster ? `The page shows the state of ${clock(clusterAt)}. ` : "";
+  const stale = cluster ? `This is the state of ${clock(clusterAt)}. ` : "";
   const name = cluster?.own.name ?? "The member";
   const remedy = /after a crash|no leader/.test(failure.message)
     ? "Start the other members: it needs a quorum before it shows anything."
@@ -684,7 +684,7 @@ function problemsOfMember({ name, report, lags, isLate, behind }, alarms, add) {
   const { load, quota_bytes: quota, certificate_left_s: left, log_stalled_ms: stalled } = report;
   if (report.is_disk_full) {
     add("bad", `The disk of ${name} is full.`,
-      "Free some space. The member then catches up by itself; do not restart it before.");
+      "Free some space. The member then catches up automatically; do not restart it before.");
   }
   if (report.is_memory_full) {
     add("bad", `The index of ${name} has reached its memory limit.`,

@@ -134,6 +134,6 @@ pub enum Response<R> {
     },
     /// This member may be stopped: it does not lead, or the transfer timed out.
     LeftLeadership,
-    /// This member has stopped by itself, and must not be stepped again.
+    /// This member has stopped on its own, and must not be stepped again.
     Stopped(StopReason),
 }

@@ -223,7 +223,7 @@ impl<M: StateMachine> Handle<M> {
         MembershipWatch { handle: self.clone(), place, seen: membership }
     }
 
-    /// Why the member has stopped by itself, if it has.
+    /// Why the member has stopped on its own, if it has.
     #[must_use]
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.own_stop_reason()

@@ -51,8 +51,8 @@ impl<M: StateMachine> Handle<M> {
     /// [join](crate::raw::Config::join) the cluster with the ID `cluster`: the members as of the
     /// last applied entry, with the keys that this member knows. `None` if `member` is not listed.
     ///
-    /// A list that the server fetches by itself is only as trustworthy as the network. This one can
-    /// be sent to it in a way that proves who sends it.
+    /// A list that the server fetches automatically is only as trustworthy as the network. This one
+    /// can be sent to it in a way that proves who sends it.
     #[must_use]
     pub fn member_list_for(&self, cluster: u64, member: NodeId) -> Option<MemberList> {
         let list = self.with_status(|status| {

@@ -253,8 +253,8 @@ impl Host {
         self.members.as_ref().map_or(root_us, |members| members.next_step_us().min(root_us))
     }
 
-    /// Returns the reason if the root member has stopped by itself. The runtime must then close the
-    /// host.
+    /// Returns the reason if the root member has stopped on its own. The runtime must then close
+    /// the host.
     #[must_use]
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.root.as_ref().and_then(Root::stop_reason)

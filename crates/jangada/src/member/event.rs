@@ -190,8 +190,8 @@ pub struct SpaceReport {
     /// member then claims no leadership by its [priority](crate::raw::Options::priority).
     pub memory_is_full: bool,
     /// No quorum has space, so the leader accepts only
-    /// [essential](crate::raw::StateMachine::is_essential) commands. The remaining space then serves
-    /// commands that free some.
+    /// [essential](crate::raw::StateMachine::is_essential) commands. The remaining space then
+    /// serves commands that free some.
     pub quorum_is_full: bool,
 }
 
@@ -358,7 +358,7 @@ pub struct Peers {
     pub version: u16,
 }
 
-/// Why a member stops by itself.
+/// Why a member stops on its own.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum StopReason {

@@ -27,8 +27,8 @@ impl GroupId {
     /// The root group, of which every host is a member.
     pub const ROOT: GroupId = GroupId(0);
 
-    /// The lowest ID that the library draws by itself, in `create`, `restore` and `split`. Lower
-    /// ones are for [`Groups::create_as`](crate::Groups::create_as).
+    /// The lowest ID that the library draws automatically, in `create`, `restore` and `split`.
+    /// Lower ones are for [`Groups::create_as`](crate::Groups::create_as).
     pub const DRAWN_MIN: GroupId = GroupId(1 << 63);
 }
 

@@ -45,7 +45,7 @@ impl<M: StateMachine> Opened<M> {
     ///
     /// # Errors
     /// If the operating system refuses a thread or a socket. [`NodeError::Ended`] if the member
-    /// stops by itself.
+    /// stops on its own.
     pub async fn run(self) -> Result<(), NodeError> {
         let Opened { handle, host } = self;
         let moves = Rc::new(Moves::new(host.transport.member));

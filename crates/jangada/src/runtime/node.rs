@@ -208,7 +208,7 @@ impl<M: StateMachine> Node<M> {
     /// state machines are dropped. A running batch or query finishes first.
     ///
     /// # Errors
-    /// If the member has stopped by itself, unless that was because of its removal.
+    /// If the member has stopped on its own, unless that was because of its removal.
     ///
     /// # Cancel safety
     /// The member stops even if the future is dropped.

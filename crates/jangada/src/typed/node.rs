@@ -195,7 +195,7 @@ impl<S: Replicated> Node<S> {
     /// it can be started again. A running batch or query finishes first, and other requests fail.
     ///
     /// # Errors
-    /// If the node has stopped by itself, for another reason than its removal from the cluster.
+    /// If the node has stopped on its own, for another reason than its removal from the cluster.
     ///
     /// # Cancel safety
     /// The node stops even if the future is dropped.

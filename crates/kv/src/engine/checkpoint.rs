@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
 
-use super::value_log::{BLOCK_BYTES, Folder, ValueFile, failed_sync};
+use super::value_log::{BLOCK_BYTES, ValueDirectory, ValueFile, failed_sync};
 use super::written::FileKind;
 use super::{EngineError, io_error};
 
@@ -55,7 +55,7 @@ impl Checkpoint {
 
 /// The checkpoints in a store's folder.
 pub(crate) struct CheckpointFiles {
-    folder: Arc<dyn Folder>,
+    folder: Arc<dyn ValueDirectory>,
     state: Mutex<State>,
 }
 
@@ -85,7 +85,10 @@ fn name_of(number: u64) -> String {
 }
 
 impl CheckpointFiles {
-    pub(super) fn open(folder: Arc<dyn Folder>, names: &[String]) -> io::Result<CheckpointFiles> {
+    pub(super) fn open(
+        folder: Arc<dyn ValueDirectory>,
+        names: &[String],
+    ) -> io::Result<CheckpointFiles> {
         let mut state = State::default();
         for name in names {
             let number =

@@ -15,12 +15,12 @@ use rustix::io::Errno;
 
 use super::closer::LastHandle;
 use super::redb_engine::RedbEngine;
-use super::value_log::{Folder, SUSPECT, ValueFile};
+use super::value_log::{SUSPECT, ValueDirectory, ValueFile};
 use super::written::FileKind;
 use super::{EngineError, Storage};
 
-/// The value log's folder, next to the engine's file.
-pub const VALUES_FOLDER: &str = "values";
+/// The value log's directory, next to the engine's file.
+pub const VALUES_DIRECTORY: &str = "values";
 
 /// Opens or creates the engine's file and its value log.
 ///
@@ -29,7 +29,7 @@ pub const VALUES_FOLDER: &str = "values";
 /// # Errors
 /// They cannot be opened or created.
 pub fn open_storage(path: &Path) -> io::Result<Storage> {
-    let folder = path.with_file_name(VALUES_FOLDER);
+    let folder = path.with_file_name(VALUES_DIRECTORY);
     let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
     let is_new = path.metadata().map_or_else(is_missing, |file| file.len() == 0);
     if is_new && folder.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
@@ -54,9 +54,9 @@ pub fn open_storage(path: &Path) -> io::Result<Storage> {
 /// Makes the next opening of the store at `path` read and verify all rows and values.
 ///
 /// # Errors
-/// The value log's folder cannot be written.
+/// The value log's directory cannot be written.
 pub fn request_verification(path: &Path) -> io::Result<()> {
-    let folder = path.with_file_name(VALUES_FOLDER);
+    let folder = path.with_file_name(VALUES_DIRECTORY);
     std::fs::DirBuilder::new().mode(0o700).recursive(true).create(&folder)?;
     File::create(folder.join(SUSPECT)).map(drop)
 }
@@ -89,7 +89,7 @@ impl OpenFolder {
     }
 }
 
-impl Folder for OpenFolder {
+impl ValueDirectory for OpenFolder {
     fn list(&self) -> io::Result<Vec<String>> {
         let entries = Dir::read_from(&self.0)?;
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()

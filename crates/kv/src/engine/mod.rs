@@ -36,14 +36,14 @@ use checkpoint::Checkpoint;
 use pointer::{Pointer, Stored};
 use table_stats::TableStats;
 use usage::Usage;
-use value_log::{Folder, StoredRow};
+use value_log::{StoredRow, ValueDirectory};
 
 /// Where a store keeps its state.
 pub struct Storage {
     /// The keys, the metadata and small values.
     pub file: Box<dyn StorageBackend>,
     /// The value log.
-    pub values: Box<dyn Folder>,
+    pub values: Box<dyn ValueDirectory>,
 }
 
 impl std::fmt::Debug for Storage {

@@ -57,7 +57,7 @@ pub(crate) enum DiskAccess {
     Forbidden,
 }
 
-/// A file of a [`Folder`].
+/// A file of a [`ValueDirectory`].
 pub trait ValueFile: StorageBackend {
     /// Fills `out` from `offset` on, if the system has these bytes in memory. Returns false if it
     /// has not, cannot tell, or fails. `out` may then hold anything.
@@ -65,7 +65,7 @@ pub trait ValueFile: StorageBackend {
 }
 
 /// The files of the value log, and the index's checkpoints. Writing past a file's end extends it.
-pub trait Folder: Send + Sync {
+pub trait ValueDirectory: Send + Sync {
     /// The files' names.
     ///
     /// # Errors
@@ -301,7 +301,7 @@ pub(crate) type Segments = Arc<BTreeMap<u64, Arc<Segment>>>;
 /// The segments of a store. All its engines share them: the current one, its copy, and those that
 /// were replaced.
 pub(crate) struct ValueLog {
-    folder: Arc<dyn Folder>,
+    folder: Arc<dyn ValueDirectory>,
     /// The index's checkpoints, which are in the same folder.
     pub(crate) checkpoints: CheckpointFiles,
     pub(crate) options: ValueLogOptions,
@@ -324,7 +324,7 @@ pub(crate) fn name_of(number: u64) -> String {
 
 impl ValueLog {
     pub(crate) fn open(
-        folder: Box<dyn Folder>,
+        folder: Box<dyn ValueDirectory>,
         options: ValueLogOptions,
     ) -> Result<Arc<ValueLog>, EngineError> {
         let (names, mut segments) = (folder.list().map_err(io_error)?, BTreeMap::new());

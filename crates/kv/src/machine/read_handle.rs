@@ -441,7 +441,7 @@ impl ReadGuard<'_> {
         }
     }
 
-    /// The files that the store needs in its [value log](crate::VALUES_FOLDER).
+    /// The files that the store needs in its [value log](crate::VALUES_DIRECTORY).
     #[must_use]
     pub fn segment_names(&self) -> Vec<String> {
         let usage = self.store.history().engine().map(|engine| engine.usage());

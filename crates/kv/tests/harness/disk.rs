@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use jangada_kv::{Folder, Replacement, Storage, StorageBackend};
+use jangada_kv::{Replacement, Storage, StorageBackend, ValueDirectory};
 
 /// The engine's file, and the value log next to it.
 #[derive(Clone, Debug, Default)]
@@ -136,7 +136,7 @@ impl Values {
     }
 }
 
-impl Folder for Values {
+impl ValueDirectory for Values {
     fn list(&self) -> io::Result<Vec<String>> {
         Ok(self.lock().files.keys().cloned().collect())
     }

@@ -24,7 +24,7 @@ use round_trips::RoundTrips;
 pub struct Metrics {
     /// Logs slow requests and commands.
     pub slow: SlowRequests,
-    /// What the web page shows of the cluster.
+    /// What the web UI shows of the cluster.
     pub overview: Overview,
     /// The duration of the log's syncs.
     pub(crate) wal_fsync: Histogram,
@@ -34,7 +34,7 @@ pub struct Metrics {
     pub(crate) round_trips: RoundTrips,
     /// Set once a schedule of backups runs.
     pub(crate) backups: OnceLock<std::sync::Arc<BackupStatus>>,
-    /// What this server has done to its cluster, if it joins by itself.
+    /// What this server has done to its cluster, if it joins automatically.
     pub journal: OnceLock<Arc<Journal>>,
     /// See [`Metrics::include`].
     included: Mutex<Vec<Arc<dyn Expose>>>,

@@ -65,7 +65,7 @@ fn warn(now: i64, file: &std::path::Path, expiry: &Expiry) {
     } else {
         tracing::warn!(
             %file, subject, not_after, days_left,
-            "certificate expires within 30 days; replace the file, it is read again by itself"
+            "certificate expires within 30 days; replace the file, which is reloaded automatically"
         );
     }
 }

@@ -24,7 +24,7 @@ pub struct Monitored {
     pub certificates: Vec<PathBuf>,
     /// Secures probes of the peers.
     pub security: Arc<dyn Security>,
-    /// Whether to exchange reports and take samples for the web page.
+    /// Whether to exchange reports and take samples for the web UI.
     pub has_page: bool,
 }
 

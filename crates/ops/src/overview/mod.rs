@@ -1,4 +1,4 @@
-//! A member's view of the cluster for its web page (`docs/adr/015-web-page.md`).
+//! A member's view of the cluster for its web UI (`docs/adr/015-web-page.md`).
 //!
 //! It holds the latest report of each member, the terms, and an hour of samples.
 //! `monitors/reporter.rs` measures and sends, and a front serves the result.

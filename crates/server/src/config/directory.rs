@@ -45,13 +45,13 @@ pub fn default_wal_dir(data_dir: &Path) -> PathBuf {
 }
 
 impl Config {
-    /// The folder in the data directory that holds all of the member's state.
+    /// The directory in the data directory that holds all of the member's state.
     #[must_use]
     pub fn member_dir(&self) -> PathBuf {
         self.data_dir.join(MEMBER_FOLDER)
     }
 
-    /// The folder of the store's file and its value log.
+    /// The directory of the store's file and its value log.
     #[must_use]
     pub fn store_dir(&self) -> PathBuf {
         self.member_dir().join(STORE_FOLDER)

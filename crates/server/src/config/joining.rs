@@ -1,4 +1,4 @@
-//! The flags of members that join by themselves (`--initial-cluster-state auto`), and of backups.
+//! The flags of members that join automatically (`--initial-cluster-state auto`), and of backups.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,9 +21,9 @@ pub struct Joining {
     pub members_file: Option<PathBuf>,
     /// The file with the secret of all members; `None` if their certificates prove who they are.
     pub secret_file: Option<PathBuf>,
-    /// The backup, or the folder of backups, from which a new cluster starts.
+    /// The backup, or the directory of backups, from which a new cluster starts.
     pub restore_from: Option<Location>,
-    /// The state in that folder.
+    /// The state in that directory.
     pub restore_to: Moment,
     /// Whether `restore_from` may name a file that was not written with the backups' key.
     pub allows_unauthenticated_backup: bool,

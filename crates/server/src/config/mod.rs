@@ -223,7 +223,7 @@ pub struct Config {
     pub tls: Tls,
     /// Whether to serve the JSON gateway.
     pub grpc_gateway: bool,
-    /// What the web page may do.
+    /// What the web UI may do.
     pub ui: UiMode,
     /// Whether to reject membership changes that leave too few running members.
     pub strict_reconfig: bool,

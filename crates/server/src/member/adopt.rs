@@ -14,7 +14,7 @@ use std::io;
 use std::path::Path;
 
 use jangada::raw::InitialClusterState;
-use jangada_kv::VALUES_FOLDER;
+use jangada_kv::VALUES_DIRECTORY;
 use jangada_ops::joining::Start;
 
 use super::restore::{Restoration, create_log, import_store, partial_store};
@@ -124,7 +124,7 @@ fn convert(config: &Config, directories: &Directories) -> io::Result<()> {
         standby: false,
     };
     remove_if_present(&partial_store(config))?;
-    remove_if_present(&config.store_dir().join(VALUES_FOLDER))?;
+    remove_if_present(&config.store_dir().join(VALUES_DIRECTORY))?;
     let restored = import_store(config, &what, &start, &file).map_err(io::Error::other)?;
     clear_logs(config)?;
     create_log(config, directories, &start, &restored).map_err(io::Error::other)?;

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use jangada_kv::VALUES_FOLDER;
+use jangada_kv::VALUES_DIRECTORY;
 use jangada_wal::{FileDisk, Wal};
 
 use super::RunError;
@@ -45,7 +45,7 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
         "it holds the data of an etcd, which cannot be taken over in place; take a snapshot of it \
          and restore that ('jangada snapshot --help')"
     } else if has_stray_log && real(&stray) != real(&config.wal_dir) {
-        "it has a log in 'wal' instead of 'member/wal'; if it is the folder 'member' of a data \
+        "it has a log in 'wal' instead of 'member/wal'; if it is the directory 'member' of a data \
          directory, name the directory above it"
     } else {
         return Ok(());
@@ -66,7 +66,7 @@ pub(super) fn remove_unused_files(config: &Config, log: &FileDisk) -> Result<(),
     std::fs::remove_file(config.store_file())?;
     jangada_wal::remove_unused(log)?;
     let inner_log = default_wal_dir(&config.data_dir);
-    let folders = [config.store_dir().join(VALUES_FOLDER), config.store_dir()];
+    let folders = [config.store_dir().join(VALUES_DIRECTORY), config.store_dir()];
     folders.iter().try_for_each(std::fs::remove_dir)?;
     for folder in [inner_log, config.member_dir()].iter().filter(|folder| folder.exists()) {
         files(folder)?.iter().try_for_each(std::fs::remove_file)?;
@@ -93,7 +93,7 @@ mod tests {
             let folder = tempfile::tempdir().expect("a temporary directory");
             let (config, path) = (config(folder.path()), folder.path().join(name));
             std::fs::create_dir_all(path.parent().expect("it has one")).expect("a directory");
-            check(&config).expect("folders alone are no data");
+            check(&config).expect("directories alone are no data");
             std::fs::write(path, content).expect("there is space");
             let error = check(&config).expect_err("it is not ours").to_string();
             assert!(error.contains(expected), "{error}");

@@ -20,8 +20,8 @@ pub(super) fn report_if_lost(directory: &Path) {
         tracing::error!(
             path = %path.display(),
             "the store's file is missing or empty; this member needs its whole log, or a snapshot \
-             of another member, to rebuild it; the folder values becomes values.damaged: if you \
-             put the file back, put that folder back too"
+             of another member, to rebuild it; the directory values becomes values.damaged: if you \
+             put the file back, put that directory back too"
         );
     }
 }

@@ -60,7 +60,7 @@ use joining::Outcome;
 pub use restore::{Restoration, Restored, restore};
 pub use start::has_data;
 
-/// Why a member failed to start, or stopped by itself.
+/// Why a member failed to start, or stopped on its own.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {

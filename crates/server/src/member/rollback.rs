@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use jangada::driver::AppliedState;
 use jangada::identity::Boots;
-use jangada_kv::{EngineError, Options, VALUES_FOLDER};
+use jangada_kv::{EngineError, Options, VALUES_DIRECTORY};
 use jangada_raft::{Configuration, Index};
 use jangada_wal::{FileDisk, LastApplied, LogSummary, OpenError, Overlay};
 
@@ -215,7 +215,7 @@ fn set_aside(config: &Config, overlay: &Overlay, store: Option<StoreSummary>) ->
     match store {
         // The store would delete the files that it does not use.
         Some(StoreSummary { segments, .. }) => {
-            let mut unused = files(&config.store_dir().join(VALUES_FOLDER))?;
+            let mut unused = files(&config.store_dir().join(VALUES_DIRECTORY))?;
             unused.retain(|path| !segments.iter().any(|name| path.ends_with(name)));
             move_files(&unused, &free_folder(&config.store_dir()))?;
         }
@@ -265,7 +265,7 @@ fn free_folder(parent: &Path) -> PathBuf {
 fn move_command(log: &Path, overlay: &Overlay) -> String {
     let log = std::path::absolute(log).unwrap_or_else(|_| log.to_owned());
     let folder = free_folder(&log);
-    let folder = folder.file_name().expect("the folder has a name").to_string_lossy();
+    let folder = folder.file_name().expect("the directory has a name").to_string_lossy();
     let quoted = log.to_string_lossy().replace('\'', r"'\''");
     format!("(cd '{quoted}' && mkdir {folder} && mv {} {folder})", overlay.newer_files.join(" "))
 }

@@ -24,7 +24,7 @@ use prefetcher::Prefetcher;
 pub use reports::Reporting;
 use reports::Timing;
 
-/// The store's file in its folder.
+/// The store's file in its directory.
 pub const STORE_FILE: &str = "db";
 
 /// The replicated key-value store.

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use jangada_kv::VALUES_FOLDER;
+use jangada_kv::VALUES_DIRECTORY;
 use jangada_wal::{FileDisk, Wal};
 
 use crate::local_store::KvMember;
@@ -50,7 +50,7 @@ pub(super) async fn watch(data: FileDisk, log: FileDisk, api: KvMember) {
 /// The first path that is missing or displaced. Other errors are ignored, because they concern the
 /// disk itself, which the next write reveals.
 fn missing(data: &FileDisk, log: &FileDisk, segments: &[String]) -> Option<PathBuf> {
-    let [store, values] = [STORE_FILE, VALUES_FOLDER].map(|name| data.path().join(name));
+    let [store, values] = [STORE_FILE, VALUES_DIRECTORY].map(|name| data.path().join(name));
     if data.is_displaced() {
         return Some(store);
     }

@@ -13,7 +13,7 @@ use crate::local_store::KvMember;
 pub use space::{Space, SpaceObservation};
 
 /// Spawns the store's monitors on the current `LocalSet`. They run until they are aborted. `data`
-/// is the folder of the store, and `log` that of the log.
+/// is the directory of the store, and `log` that of the log.
 #[must_use]
 pub fn spawn_monitors(member: &KvMember, data: FileDisk, log: FileDisk) -> Vec<JoinHandle<()>> {
     vec![

@@ -47,7 +47,11 @@ impl ServerFiles {
         }
         if let Err(error) = self.write(&next, own) {
             let file = self.path.display();
-            tracing::warn!(%error, %file, "cannot write the new servers; its folder must be writable");
+            tracing::warn!(
+                %error,
+                %file,
+                "cannot write the new servers; its directory must be writable"
+            );
         }
         self.ensemble.replace(next);
     }
@@ -135,7 +139,7 @@ mod tests {
 
     #[test]
     fn the_files_follow_each_reconfig_and_keep_all_other_lines() {
-        let home = tempfile::tempdir().expect("a temporary folder");
+        let home = tempfile::tempdir().expect("a temporary directory");
         let path = home.path().join("zoo.cfg");
         let kept =
             format!("# ours\ndataDir={}\nstandaloneEnabled=\\\n  false\n", home.path().display());
@@ -170,7 +174,7 @@ mod tests {
 
     #[test]
     fn a_file_that_already_lists_the_servers_gets_their_version() {
-        let home = tempfile::tempdir().expect("a temporary folder");
+        let home = tempfile::tempdir().expect("a temporary directory");
         let path = home.path().join("zoo.cfg");
         let servers = "server.1=one:1:2;3\nserver.2=two:1:2;3\n";
         fs::write(&path, format!("dataDir={}\n{servers}", home.path().display())).unwrap();

@@ -115,7 +115,7 @@ pub type Address = (String, u16);
 /// The configuration of a server.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The folder with `myid` and ZooKeeper's snapshots.
+    /// The directory with `myid` and ZooKeeper's snapshots.
     pub data_dir: PathBuf,
     /// Where clients connect without TLS, unless a reconfig has assigned another address.
     pub client_address: Option<Address>,
@@ -341,7 +341,7 @@ fn check_prepared(folder: &Path) -> Result<(), ConfigError> {
         return Ok(());
     }
     let missing = folder.join("version-2");
-    let advice = "mount its volume or, on a new server, create that folder";
+    let advice = "mount its volume or, on a new server, create that directory";
     let problem = format!("it is false, and {} is missing; {advice}", missing.display());
     Err(invalid("datadir.autocreate", problem))
 }

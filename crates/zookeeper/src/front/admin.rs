@@ -122,7 +122,7 @@ async fn route(
             let node = || page::node(context, query, &identities, deny);
             build(share, JSON, |out| write!(out, "{}", node())).await
         }
-        _ => error(StatusCode::NOT_FOUND, "there is nothing here; the page is at /"),
+        _ => error(StatusCode::NOT_FOUND, "there is nothing here; the web UI is at /"),
     };
     if response.status() == StatusCode::FORBIDDEN {
         audit(Action::Call { method: Text::of(format!("GET {path}").as_bytes()) }, denied);

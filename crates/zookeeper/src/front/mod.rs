@@ -25,7 +25,7 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) enum Protocol {
     /// ZooKeeper's client protocol, and the four-letter words.
     Clients,
-    /// The admin server's commands, the metrics and the page.
+    /// The admin server's commands, the metrics and the web UI.
     Admin,
     /// Only the metrics.
     Metrics,

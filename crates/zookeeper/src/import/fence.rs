@@ -30,7 +30,7 @@ const FENCE_MODE: u32 = 0;
 const SNAPSHOT_MODE: u32 = 0o666;
 
 impl<F: FileSystem> Files<F> {
-    /// Whether Jangada has fenced this server's folders.
+    /// Whether Jangada has fenced this server's directories.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         matches!(self.system.kind(&self.snapshots), Ok(FileKind::File))

@@ -15,14 +15,14 @@ pub enum FileKind {
     Missing,
     /// A file.
     File,
-    /// A folder.
+    /// A directory.
     Folder,
 }
 
 /// Writes the content of a file.
 pub type Content<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 
-/// Files and folders. Each change is durable when its call returns.
+/// Files and directories. Each change is durable when its call returns.
 #[expect(clippy::missing_errors_doc, reason = "all errors are those of the operating system")]
 pub trait FileSystem: Clone + Send + Sync + 'static {
     /// What `path` leads to. A link that leads nowhere is an error.

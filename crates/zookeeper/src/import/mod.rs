@@ -35,7 +35,7 @@ const PASSWORD_SEED: i64 = 0xb341_5c00;
 /// The file in which a server of an ensemble keeps the epoch of its last leader.
 const EPOCH: &str = "currentEpoch";
 
-/// The folders in which one ZooKeeper server keeps its snapshots and its log.
+/// The directories in which one ZooKeeper server keeps its snapshots and its log.
 #[derive(Clone, Debug)]
 pub struct Files<F = LocalFiles> {
     system: F,
@@ -51,7 +51,7 @@ pub enum ImportError {
     /// A file cannot be read, or is damaged.
     #[error(
         "cannot read ZooKeeper's {}: {error}; if other servers have the data, move this server's \
-         folders version-2 away",
+         directories version-2 away",
         path.display()
     )]
     File {
@@ -63,8 +63,8 @@ pub enum ImportError {
     /// The files do not add up to the tree that ZooKeeper had.
     #[error(
         "the tree in ZooKeeper's files differs from its digest at the zxid {zxid:#x}; if other \
-         servers have the data, move this server's folders version-2 away; to take the tree as it \
-         is, set digest.enabled=false"
+         servers have the data, move this server's directories version-2 away; to take the tree \
+         as it is, set digest.enabled=false"
     )]
     Digest {
         /// The last transaction.
@@ -88,10 +88,10 @@ pub enum ImportError {
     /// The server is to restore a backup, although it has files.
     #[error(
         "this server has ZooKeeper's files, which may be newer than the backup; leave \
-         --restore-from out, or move the folders version-2 away on all servers"
+         --restore-from out, or move the directories version-2 away on all servers"
     )]
     NotEmpty,
-    /// Files of one kind lie in both folders.
+    /// Files of one kind lie in both directories.
     #[error(
         "both {} and {} have ZooKeeper's files {prefix}*; correct dataDir and dataLogDir, or move \
          away those files that ZooKeeper no longer used",
@@ -119,8 +119,8 @@ pub enum ImportError {
     /// Both programs have taken writes.
     #[error(
         "ZooKeeper has run here since Jangada took over, so the two have different data; on all \
-         servers, move the folder jangada away to continue with ZooKeeper's data, or the folders \
-         version-2 to continue with Jangada's"
+         servers, move the directory jangada away to continue with ZooKeeper's data, or the \
+         directories version-2 to continue with Jangada's"
     )]
     Diverged,
 }
@@ -136,7 +136,7 @@ pub struct Trust {
 }
 
 impl<F: FileSystem> Files<F> {
-    /// The files of a server with these `dataDir` and `dataLogDir`. If both are the same folder,
+    /// The files of a server with these `dataDir` and `dataLogDir`. If both are the same directory,
     /// the paths must be equal.
     pub fn new(system: F, data_dir: &Path, log_dir: &Path, trust: Trust) -> Files<F> {
         let snapshots = data_dir.join("version-2");
@@ -148,7 +148,7 @@ impl<F: FileSystem> Files<F> {
     /// `read`, because it loads no snapshot, and stops at the newest log file with a transaction.
     ///
     /// # Errors
-    /// A folder or that log file cannot be read.
+    /// A directory or that log file cannot be read.
     pub fn position(&self) -> Result<Option<Position>, ImportError> {
         if self.is_fenced() {
             return Ok(None);

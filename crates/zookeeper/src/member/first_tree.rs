@@ -144,7 +144,7 @@ impl<F: FileSystem, S: VisitTransport, R: Runtime> Mover<'_, F, S, R> {
         };
         let text = format!(
             "clients wait, because the ensemble has no tree yet: {reason}, or stop all servers and \
-             remove their folders jangada to begin again"
+             remove their directories jangada to begin again"
         );
         tracing::warn!("{text}");
         self.servers.joiner.visit_handler().journal().set_waits(&[text]);

@@ -105,7 +105,7 @@ impl Folder {
             Ok(other) if other == own => return Ok(()),
             Ok(other) if other.join(MEMBER).exists() || other.join(FORMER).exists() => {
                 return Err(io::Error::other(format!(
-                    "this server has data in {}; move that folder here, or set dataLogDir back",
+                    "this server has data in {}; move that directory here, or set dataLogDir back",
                     other.display()
                 )));
             }
@@ -142,7 +142,7 @@ impl Folder {
         let unreadable = |error: io::Error| {
             self.unusable(format!(
                 "member/identity.json is unreadable ({error}); if a majority of the other servers \
-                 runs, move the folder away, and this server will join them again"
+                 runs, move the directory away, and this server will join them again"
             ))
         };
         let text = fs::read(self.identity_path()).map_err(unreadable)?;
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn a_change_of_the_log_directory_loses_no_data() {
-        let home = tempfile::tempdir().expect("a temporary folder");
+        let home = tempfile::tempdir().expect("a temporary directory");
         let [data, logs] = ["data", "logs"].map(|name| home.path().join(name));
         let open = |log_dir| Folder::open(&data, log_dir).map(|folder| folder.member());
         fs::create_dir(open(&data).expect("it is new")).expect("it is writable");

@@ -57,11 +57,11 @@ fn path_of(config: &Config) -> PathBuf {
 }
 
 /// Makes the ensemble of the server that runs with `config` stop all writes, and prepare
-/// ZooKeeper's folders. Passes each step to `report`, and returns the last one once all servers are
-/// ready or nothing more happens. It is safe to repeat.
+/// ZooKeeper's directories. Passes each step to `report`, and returns the last one once all servers
+/// are ready or nothing more happens. It is safe to repeat.
 ///
 /// # Errors
-/// No member has run on the folder, or the caller may not write to it.
+/// No member has run on the directory, or the caller may not write to it.
 pub fn hand_back(config: &Config, mut report: impl FnMut(&HandBack)) -> Result<HandBack, RunError> {
     let path = path_of(config);
     let lock = || -> io::Result<File> {
@@ -75,7 +75,7 @@ pub fn hand_back(config: &Config, mut report: impl FnMut(&HandBack)) -> Result<H
         path: path.clone(),
         problem: format!(
             "{error}; run this beside a server that serves, and as its user; if version-2 is still \
-             a folder on all servers, nothing has moved, and you can simply start ZooKeeper"
+             a directory on all servers, nothing has moved, and you can simply start ZooKeeper"
         ),
     })?;
 

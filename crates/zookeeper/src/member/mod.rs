@@ -52,7 +52,7 @@ use crate::service::audit::Audited;
 /// The version of the commands' encoding.
 pub(crate) const COMMAND_VERSION: u16 = 1;
 
-/// Why a server has failed to start, or has stopped by itself. No data is lost.
+/// Why a server has failed to start, or has stopped on its own. No data is lost.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
@@ -67,7 +67,7 @@ pub enum RunError {
         /// The system's error.
         error: io::Error,
     },
-    /// The server's own folder cannot be used, or does not fit the configuration.
+    /// The server's own directory cannot be used, or does not fit the configuration.
     #[error("cannot use {}: {problem}", path.display())]
     Folder {
         /// The folder.
@@ -78,17 +78,17 @@ pub enum RunError {
     /// ZooKeeper's data cannot be taken over.
     #[error(transparent)]
     Import(#[from] ImportError),
-    /// ZooKeeper's folders cannot be renamed.
+    /// ZooKeeper's directories cannot be renamed.
     #[error(
-        "cannot rename ZooKeeper's folder version-2: {0}; dataDir and dataLogDir must be writable, \
-         and version-2 must not be a mount point"
+        "cannot rename ZooKeeper's directory version-2: {0}; dataDir and dataLogDir must be \
+         writable, and version-2 must not be a mount point"
     )]
     Fence(io::Error),
     /// The backups cannot be used.
     #[error("cannot use the backups: {0}")]
     Backup(#[from] BackupError),
     /// The audit log cannot be opened.
-    #[error("cannot open the audit log: {0}; create its folder, or correct jangada.audit.file")]
+    #[error("cannot open the audit log: {0}; create its directory, or correct jangada.audit.file")]
     AuditLog(io::Error),
     /// A key store cannot be used.
     #[error(transparent)]

@@ -130,7 +130,7 @@ pub struct Mover<'a, F, S, R> {
     pub member: &'a LocalMember<TreeApplication, R>,
     /// Its way to the other servers.
     pub servers: &'a Servers<S, R>,
-    /// ZooKeeper's folders on its server.
+    /// ZooKeeper's directories on its server.
     pub files: &'a Files<F>,
     /// Its identity at the start.
     pub identity: &'a Identity,
@@ -145,8 +145,8 @@ impl<F, S, R> std::fmt::Debug for Mover<'_, F, S, R> {
 }
 
 impl<F: FileSystem, S: VisitTransport, R: Runtime> Mover<'_, F, S, R> {
-    /// Returns once the member may serve: the cluster has its first tree, and ZooKeeper's folders
-    /// are fenced. `tree` is from [`arrive`].
+    /// Returns once the member may serve: the cluster has its first tree, and ZooKeeper's
+    /// directories are fenced. `tree` is from [`arrive`].
     ///
     /// # Errors
     /// This server has to send the tree, and cannot read it or has no space for it.
@@ -163,7 +163,8 @@ impl<F: FileSystem, S: VisitTransport, R: Runtime> Mover<'_, F, S, R> {
         if self.restore.is_some() && origin != Origin::Backup {
             tracing::warn!(
                 "this server has not restored a backup, because the ensemble has begun with \
-                 {origin}; if that is wrong, remove all folders jangada, and start this server first"
+                 {origin}; if that is wrong, remove all directories jangada, and start this \
+                 server first"
             );
         }
         // With the fence in place, an earlier start has said this already.
@@ -196,7 +197,7 @@ impl<F: FileSystem, S: VisitTransport, R: Runtime> Mover<'_, F, S, R> {
     /// Closes the tree on all servers, unless that fails to commit.
     ///
     /// # Errors
-    /// This server could not hand the tree back, because it cannot change ZooKeeper's folders.
+    /// This server could not hand the tree back, because it cannot change ZooKeeper's directories.
     pub async fn close(&self) -> Result<(), RunError> {
         if self.with_state(State::is_open) {
             self.fence().await?;
@@ -214,7 +215,7 @@ impl<F: FileSystem, S: VisitTransport, R: Runtime> Mover<'_, F, S, R> {
         self.with_state(State::zxid)
     }
 
-    /// Writes the closed tree into ZooKeeper's folder, and tells the other servers. No call of
+    /// Writes the closed tree into ZooKeeper's directory, and tells the other servers. No call of
     /// [`Mover::close`] may be running.
     pub async fn hand_back(&self) {
         loop {
@@ -223,7 +224,10 @@ impl<F: FileSystem, S: VisitTransport, R: Runtime> Mover<'_, F, S, R> {
             let Err(error) = self.member.compute(move || files.hand_back(&image)).await else {
                 break;
             };
-            tracing::error!(%error, "cannot write the tree into ZooKeeper's folder; trying again");
+            tracing::error!(
+                %error,
+                "cannot write the tree into ZooKeeper's directory; trying again"
+            );
             self.member.pause(RETRY_PAUSE).await;
         }
         let text = "handed the tree back; ZooKeeper can now take the place of this server";

@@ -40,7 +40,7 @@ pub(crate) enum Command<'a> {
     Load { attempt: u64, number: u64, part: Part<'a> },
     /// Ends the service for good, so that the tree can be handed back to ZooKeeper.
     Close,
-    /// Notes that this server has written the closed tree into ZooKeeper's folder.
+    /// Notes that this server has written the closed tree into ZooKeeper's directory.
     HandedBack(ServerId),
     /// Replaces what the cluster remembers of its backups, if that still is `expected`.
     Lineage { expected: Cow<'a, str>, lineage: Cow<'a, str> },

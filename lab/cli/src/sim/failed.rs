@@ -73,7 +73,7 @@ pub(super) fn replay(client: &Client, flags: &Sweep, file: &Path) -> Result<(), 
     };
     if flags.play && world.name() == ShardedScenario.name() {
         return Err(Failure::Failed(
-            "the page shows one group, but this run has many; replay it with --trace".to_owned(),
+            "the web UI shows one group, but this run has many; replay it with --trace".to_owned(),
         ));
     }
     if flags.play {

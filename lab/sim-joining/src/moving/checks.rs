@@ -10,7 +10,7 @@ use crate::folders::Entries;
 use crate::seat::TreeMember;
 use crate::world::World;
 
-const HANDED_BACK: &str = "a folder that is handed back has every acknowledged write";
+const HANDED_BACK: &str = "a directory that is handed back has every acknowledged write";
 
 /// A member has acknowledged the creation of `path`, which began when `earlier` nodes were kept.
 pub(super) fn acknowledged(
@@ -53,7 +53,7 @@ pub(super) fn changed(world: &World, machine: Machine, [before, after]: &[Entrie
         world.at(machine, |it| (it.seat.member.clone(), it.seat.folders.clone()));
     let seen = || format!("m{machine} had {:?}, and has {:?}", before.keys(), after.keys());
     let member = member.filter(|it| it.application().service().with(|service| service.has_tree()));
-    checks.require(member.is_some(), "only a committed move touches ZooKeeper's folders", seen);
+    checks.require(member.is_some(), "only a committed move touches ZooKeeper's directories", seen);
 
     let [old, new] = [before, after].map(|entries| folders.seen_by_zookeeper(entries));
     let mut files = writes.files.borrow_mut();
@@ -74,7 +74,7 @@ pub(super) fn changed(world: &World, machine: Machine, [before, after]: &[Entrie
     let is_own = |path: &&String| path.starts_with(&prefix_of(cluster)) && !tree.has_node(path);
     let lost = writes.kept.borrow().iter().find(|path| is_lost(path) || is_own(path)).cloned();
     checks.require(lost.is_none(), HANDED_BACK, || format!("m{machine} lacks {lost:?}"));
-    checks.count("folders handed back");
+    checks.count("directories handed back");
     writes.copy.replace(after.clone());
     writes.handed_back.borrow_mut().push((cluster, machine, tree));
 }

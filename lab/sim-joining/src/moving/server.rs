@@ -45,7 +45,7 @@ pub(crate) async fn run(world: &Rc<World>, spawner: Spawner) {
     let server = Server { file: base.listed(), base, files: folders.files() };
     let crashed = async {
         folders.watch(|change| checks::changed(world, machine, change)).await;
-        world.checks.count("crashes in a folder");
+        world.checks.count("crashes in a directory");
     };
     let exited = async {
         if let Err(error) = Box::pin(server.live()).await {
@@ -115,7 +115,7 @@ impl Server {
         let mover = Mover { member, servers, files, identity, restore: None };
         let handing_back = async {
             while self.await_request(mover.closed()).await {
-                mover.close().await.expect("the folders are writable");
+                mover.close().await.expect("the directories are writable");
             }
             let zxid = mover.closed().await;
             self.seat(|seat| seat.identity.iter_mut().for_each(|it| it.closed_at = Some(zxid)));

@@ -9,7 +9,7 @@ use jangada::raw::{Handle, Options, StateMachine};
 use jangada_net::visit::Visits;
 use jangada_raft::NodeId;
 
-use crate::application::Witness;
+use crate::application::Recorder;
 use crate::runtime::executor::Spawner;
 use crate::runtime::network::Network;
 use crate::runtime::{Arrival, Dismissal};
@@ -27,7 +27,7 @@ pub struct Joining<M: StateMachine> {
 }
 
 /// Returns what answers a member's visitors, and a task that completes if the member must stop.
-pub type Watch<M> = fn(Server, Handle<Witness<M>>) -> (Visits, Task<Dismissal>);
+pub type Watch<M> = fn(Server, Handle<Recorder<M>>) -> (Visits, Task<Dismissal>);
 
 /// The declared servers, which change while a process runs.
 pub type DeclaredServers = Rc<RefCell<BTreeMap<NodeId, DeclaredServer>>>;

@@ -94,10 +94,10 @@ pub trait Application {
     }
 }
 
-/// The observations of a [`Witness`] that the world has not processed yet.
+/// The observations of a [`Recorder`] that the world has not processed yet.
 pub(crate) type SharedObservations = Arc<Mutex<Observations>>;
 
-/// What a [`Witness`] has recorded, and the fault that the world has planned for it.
+/// What a [`Recorder`] has recorded, and the fault that the world has planned for it.
 #[derive(Debug, Default)]
 pub(crate) struct Observations {
     /// The commands applied since the world last took the observations.
@@ -127,7 +127,7 @@ pub(crate) fn set_fault_pending(seen: &SharedObservations, fault_pending: bool) 
 /// Wraps a state machine. Records the commands that it applies, and replaces one when a fault is
 /// pending.
 #[derive(Debug)]
-pub struct Witness<M> {
+pub struct Recorder<M> {
     machine: M,
     /// Overrides where the state machine runs.
     placement: Option<Placement>,
@@ -135,14 +135,14 @@ pub struct Witness<M> {
     seen: SharedObservations,
 }
 
-impl<M: StateMachine> Witness<M> {
+impl<M: StateMachine> Recorder<M> {
     pub(crate) fn new(
         machine: M,
         placement: Option<Placement>,
         wrong_command: fn(&[u8]) -> Option<Bytes>,
-    ) -> (Witness<M>, SharedObservations) {
+    ) -> (Recorder<M>, SharedObservations) {
         let seen = SharedObservations::default();
-        (Witness { machine, placement, wrong_command, seen: Arc::clone(&seen) }, seen)
+        (Recorder { machine, placement, wrong_command, seen: Arc::clone(&seen) }, seen)
     }
 
     /// The wrapped state machine.
@@ -190,7 +190,7 @@ fn record<R>(seen: &SharedObservations, commands: &[Entry], results: &[ApplyResu
     }
 }
 
-impl<M: StateMachine> StateMachine for Witness<M> {
+impl<M: StateMachine> StateMachine for Recorder<M> {
     type Reply = M::Reply;
 
     const COMMAND_VERSION: u16 = M::COMMAND_VERSION;

@@ -21,7 +21,7 @@ const CHUNKS: u64 = u64::MAX - 3;
 
 const PRIORITIES: u64 = u64::MAX - 11;
 
-/// The first seed whose members may have leader priorities. Known bugs and documents name lower
+/// The first seed whose members may have leader priorities. Mutants and documents name lower
 /// seeds, whose runs must stay the same. Most random seeds are higher.
 const PRIORITIES_SEED_MIN: u64 = 1_000_000_000_000;
 

@@ -29,7 +29,7 @@ pub struct PeerSettings {
     pub listens_at: Option<String>,
     /// The members in its flags, or in the list with which it has joined.
     pub members: Vec<MemberAddress>,
-    /// Whether it has founded its cluster or joined it.
+    /// Whether it has bootstrapped its cluster or joined it.
     pub initial_cluster_state: InitialClusterState,
     /// Further addresses at which it looks for members.
     pub seeds: Vec<String>,
@@ -116,7 +116,8 @@ impl EndpointStart {
         EndpointStart { config, identity, listens_at, directory, metadata, record, keys }
     }
 
-    /// With the visit handler of a server that joins by itself, and the `keys` for its admissions.
+    /// With the visit handler of a server that joins automatically, and the `keys` for its
+    /// admissions.
     #[must_use]
     pub fn with_visits(mut self, visits: Option<Visits>, keys: KnownKeys) -> EndpointStart {
         self.config.visits = visits;

@@ -51,7 +51,7 @@ pub enum News {
 pub enum Arrival {
     /// A leader has admitted it to these members.
     Admitted(MemberList),
-    /// It has decided to found a cluster.
+    /// It has decided to bootstrap a cluster.
     Founds,
     /// Its operator has lost patience.
     TimedOut,

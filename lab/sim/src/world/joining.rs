@@ -79,8 +79,8 @@ impl<A: Application> World<A> {
             Arrival::Admitted(list) => Some(list),
             Arrival::TimedOut => None,
             Arrival::Founds => {
-                let seen = format!("server {machine} founds one:\n{}", self.describe());
-                return Err(Violation { invariant: "no second cluster is founded", seen });
+                let seen = format!("server {machine} bootstraps one:\n{}", self.describe());
+                return Err(Violation { invariant: "no second cluster is bootstrapped", seen });
             }
         };
         self.operator.actions.admitted += u64::from(list.is_some());

@@ -11,7 +11,7 @@ use jangada_net::handshake::{NEWEST_VERSION, PeerKey, PublicKey};
 use jangada_raft::{Configuration, HardState, LogIdRange, NodeId, RoleKind, Term};
 use jangada_wal::{Identity, LastApplied, Options, Recovered, Report, Wal};
 
-use crate::application::{Application, SharedObservations, Witness};
+use crate::application::{Application, Recorder, SharedObservations};
 use crate::disk::corruption::BitFlipTarget;
 use crate::disk::ledger::Corruption;
 use crate::disk::{DiskHandle, SimDisk};
@@ -148,7 +148,7 @@ pub(crate) struct Opened {
 
 /// A member's process, and what the world tracks about it. All of it is lost when the process ends.
 pub(crate) struct Running<A: Application> {
-    pub(crate) process: Process<Witness<A::StateMachine>>,
+    pub(crate) process: Process<Recorder<A::StateMachine>>,
     record: StateRecord<DiskHandle>,
     worker: A::Worker,
     /// Until when the state machine's job is slow.
@@ -271,7 +271,7 @@ impl<A: Application> SimNode<A> {
                 Found::Log(recovered) => at_start = Some(self.found_log(recovered)),
             })?;
         let (hard_state, range) = at_start.expect("a recovery finds a log");
-        let (machine, seen) = Witness::new(machine, self.placement, A::wrong_command);
+        let (machine, seen) = Recorder::new(machine, self.placement, A::wrong_command);
         let started = recovery.start_host(machine, None)?;
         let endpoint = Some(EndpointStart::new(&recovery, &settings, self.peer_settings()));
         let Recovery { log, recovered, record, boots, .. } = recovery;

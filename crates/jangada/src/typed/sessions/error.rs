@@ -90,7 +90,7 @@ pub enum SessionError {
     )]
     Overloaded,
     /// One attempt has failed, and it is safe to repeat the call on any member. A
-    /// [`Session`](crate::Session) retries by itself, so only calls such as
+    /// [`Session`](crate::Session) retries automatically, so only calls such as
     /// [`Handle::propose_in_session`](crate::Handle::propose_in_session) return this error.
     #[error("{0}; repeat the request with the same serial number")]
     Unavailable(ProposeError),

@@ -1,4 +1,4 @@
-//! The server's part in members that join by themselves: its files and its sockets.
+//! The server's part in members that join automatically: its files and its sockets.
 //! `jangada_ops::joining` makes the decisions.
 
 mod bootstrap;
@@ -27,7 +27,7 @@ use crate::config::{Config, ConfigError, InitialCluster};
 /// How often `--initial-cluster-file` is read.
 const FILE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Makes this server's part in joining; `None` unless members join by themselves.
+/// Makes this server's part in joining; `None` unless members join automatically.
 pub(super) fn joiner(
     config: &Config,
     audit_log: Option<&AuditLog>,

@@ -87,7 +87,7 @@ fn copied(config: &Config) -> io::Result<SimDisk> {
         file.sync()
     };
     copy(&config.store_file(), ENGINE_FILE)?;
-    let values = config.store_dir().join(jangada_kv::VALUES_FOLDER);
+    let values = config.store_dir().join(jangada_kv::VALUES_DIRECTORY);
     for (folder, prefix) in [(&config.wal_dir, ""), (&values, VALUES_PREFIX)] {
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
