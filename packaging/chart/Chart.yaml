@@ -1,6 +1,6 @@
 apiVersion: v2
 name: jangada
-description: A replicated key-value store with etcd's API, which heals and backs itself up
+description: A Raft consensus system, as a cluster with etcd's API that heals and backs itself up
 type: application
 # packaging/release writes the release's version in place of both.
 version: 0.1.0
