@@ -14,7 +14,7 @@ use super::mailbox::Note;
 use super::members::Members;
 use super::operations::Backup;
 use super::shared::{MemberState, SharedHost};
-use super::table::{AfterClosing, Key, Slot};
+use super::table::{AfterClosing, Slot};
 use crate::log::requests::Origin;
 use crate::machine::versions::Versions;
 use crate::member::{GroupId, Options, Place, member_id};
@@ -59,7 +59,7 @@ impl GoalContext<'_> {
     }
 
     /// The encoded versions to which a group rises whose only member is on this host.
-    pub(crate) fn founder_level(&self) -> u16 {
+    pub(crate) fn bootstrap_level(&self) -> u16 {
         let own = Versions::decode(self.members.factory.level());
         own.common(Versions::decode(self.members.agreed_level)).encode()
     }
@@ -71,9 +71,10 @@ impl GoalContext<'_> {
 
     /// The state of the member or its tombstone; `None` if the host has neither.
     pub(crate) fn state(&self) -> Option<MemberState> {
-        let tombstone =
-            || self.members.tombstones.get(&self.group).map(|tombstone| tombstone.state());
-        self.slot().map(Slot::state).or_else(tombstone)
+        if let Some(slot) = self.slot() {
+            return Some(slot.state());
+        }
+        Some(self.members.tombstones.get(&self.group)?.state())
     }
 
     /// The member's handle, while it runs.
@@ -96,7 +97,7 @@ impl GoalContext<'_> {
 
     /// Begins to open the initial member of a new group, which is its only voter. Returns `false`
     /// if this host already has a member or a tombstone with the group's ID.
-    pub(crate) fn open_founder(&mut self, backup: Option<Backup>) -> bool {
+    pub(crate) fn open_initial_member(&mut self, backup: Option<Backup>) -> bool {
         if self.state().is_some() {
             return false;
         }
@@ -110,22 +111,27 @@ impl GoalContext<'_> {
     /// `command`. Returns `false`, and changes nothing, unless the member is running or has failed.
     pub(crate) fn force(&mut self, command: Option<Vec<u8>>) -> bool {
         let may_force = matches!(self.state(), Some(MemberState::Running | MemberState::Failed(_)));
-        if let Some(key) = self.key().filter(|_| may_force) {
-            self.members.close_member(key, AfterClosing::Force(command));
+        if may_force {
+            self.close(AfterClosing::Force(command));
         }
         may_force
     }
 
-    /// Removes the member without asking its group. If `is_deleted` is set, the tombstone marks the
-    /// whole group as deleted, and the host answers the group's other members with `Deleted`.
-    pub(crate) fn remove(&mut self, is_deleted: bool) {
-        if let Some(key) = self.key() {
-            self.members.close_member(key, AfterClosing::Remove { is_deleted });
-        }
+    /// Removes the member without asking its group, which goes on elsewhere.
+    pub(crate) fn remove_member(&mut self) {
+        self.close(AfterClosing::Remove { is_deleted: false });
     }
 
-    fn key(&self) -> Option<Key> {
-        self.members.table.key_of(self.group)
+    /// Removes the member without asking its group, and marks the whole group as deleted in the
+    /// tombstone. The host then answers the group's other members with `Deleted`.
+    pub(crate) fn delete_group(&mut self) {
+        self.close(AfterClosing::Remove { is_deleted: true });
+    }
+
+    fn close(&mut self, after: AfterClosing) {
+        if let Some(key) = self.members.table.key_of(self.group) {
+            self.members.close_member(key, after);
+        }
     }
 
     fn slot(&self) -> Option<&Slot> {
@@ -164,25 +170,31 @@ impl Members {
             let Some(goals) = self.goals.get_mut(&group).map(std::mem::take) else { continue };
             let mut waiting = Vec::new();
             for mut goal in goals {
-                let mut advance =
-                    |members: &mut Members| goal.advance(&mut GoalContext { members, group });
-                let running =
-                    self.table.key_of(group).filter(|key| self.table[*key].running().is_some());
-                let progress = match running {
-                    Some(key) => self.with_handle_of(key, advance).unwrap_or(Progress::Waiting),
-                    None => advance(self),
-                };
+                let progress = self.advance_goal(goal.as_mut(), group);
                 match progress {
                     Progress::Done => {}
                     Progress::Waiting if goal.group() == group => waiting.push(goal),
                     Progress::Waiting => self.out.post(goal.group(), Note::Goal(goal)),
                 }
             }
+
             if waiting.is_empty() {
                 self.goals.remove(&group);
             } else {
                 self.goals.insert(group, waiting);
             }
+        }
+    }
+
+    /// Advances one goal. The handle of a running member may panic, which must fail only that
+    /// member. The goal then keeps waiting, and finds the failure when it next advances.
+    fn advance_goal(&mut self, goal: &mut dyn Goal, group: GroupId) -> Progress {
+        let mut advance = |members: &mut Members| goal.advance(&mut GoalContext { members, group });
+        match self.table.key_of(group) {
+            Some(key) if self.table[key].running().is_some() => {
+                self.with_handle_of(key, advance).unwrap_or(Progress::Waiting)
+            }
+            _ => advance(self),
         }
     }
 }

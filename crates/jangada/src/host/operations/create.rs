@@ -2,11 +2,11 @@
 //!
 //! If a group began with several voters, their hosts would have to agree on its first configuration
 //! before the group could decide anything. So every group begins with a single voter, the
-//! *founder*, on the host that the application asks. An ordinary move then takes the group to the
-//! requested hosts, and a crash at any point leaves a group that works.
+//! *initial member*, on the host that the application asks. An ordinary move then takes the group
+//! to the requested hosts, and a crash at any point leaves a group that works.
 //!
-//! For example, asked for a group on the hosts 2, 3 and 4, host 1 opens the founder and moves the
-//! group from host 1 to those three hosts. The move ends by removing the founder.
+//! For example, asked for a group on the hosts 2, 3 and 4, host 1 opens the initial member and
+//! moves the group from host 1 to those three hosts. The move ends by removing the initial member.
 
 use std::task::{Poll, ready};
 
@@ -33,11 +33,12 @@ pub(super) struct Create {
 enum Phase {
     /// Waits until all hosts are known to be able to take a member.
     Checking(ProblemTimer, Option<Backup>),
-    /// Waits for the founder to run. This wait has no limit, because a backup may be of any size.
-    Founding(ProblemTimer),
-    /// Moves the group from the founder to the requested hosts.
+    /// Waits for the initial member to run. This wait has no limit, because a backup may be of any
+    /// size.
+    Bootstrapping(ProblemTimer),
+    /// Moves the group from the initial member to the requested hosts.
     Moving(Box<Move>),
-    /// Removes a founder of which no other host has heard, and then reports this error.
+    /// Removes an initial member of which no other host has heard, and then reports this error.
     Discarding(GroupError),
     /// Deletes a group of which other hosts have heard, and then reports this error.
     Deleting(Delete, GroupError),
@@ -63,40 +64,53 @@ impl GroupOperation for Create {
             self.phase = match &mut self.phase {
                 Phase::Checking(timer, backup) => {
                     ready!(check_hosts(timer, &self.hosts, context))?;
-                    if !context.open_founder(backup.take()) {
+                    let is_opening = context.open_initial_member(backup.take());
+                    if !is_opening {
                         return Poll::Ready(Err(GroupError::IdInUse(group)));
                     }
-                    Phase::Founding(ProblemTimer::default())
+                    Phase::Bootstrapping(ProblemTimer::default())
                 }
-                Phase::Founding(timer) => match ready!(check_founder(timer, group, context)) {
-                    Ok(()) => {
-                        let moving = Move::new(Observer::of_founder(group), self.hosts.clone());
-                        Phase::Moving(Box::new(moving))
+                Phase::Bootstrapping(timer) => {
+                    match ready!(check_initial_member(timer, group, context)) {
+                        Ok(()) => {
+                            let moving =
+                                Move::new(Observer::of_initial_member(group), self.hosts.clone());
+                            Phase::Moving(Box::new(moving))
+                        }
+                        // The member could not be opened from the backup. The caller gets that as a
+                        // failed restore, because it knows of no group yet.
+                        Err(GroupError::Failed { reason, .. }) if self.is_restore => {
+                            discard(context, GroupError::Restore(reason))
+                        }
+                        Err(error) => discard(context, error),
                     }
-                    Err(GroupError::Failed { reason, .. }) if self.is_restore => {
-                        discard(context, GroupError::Restore(reason))
-                    }
-                    Err(error) => discard(context, error),
-                },
+                }
                 Phase::Moving(moving) => match ready!(moving.poll(context)) {
                     Ok(()) => return Poll::Ready(Ok(group)),
+                    // No request has taken effect, so the group exists only on this host.
                     Err(error) if !moving.is_begun() => discard(context, error),
+                    // The new hosts may have members by now. A caller that gets an error will not
+                    // use the group, so a deletion in the group's log removes them all.
                     Err(error @ GroupError::Withdrawn { .. }) => {
                         Phase::Deleting(Delete::new(group), error)
                     }
+                    // The move may still complete, or another operation has taken the group over.
+                    // So the group must stay.
                     Err(error) => return Poll::Ready(Err(error)),
                 },
                 Phase::Discarding(error) => {
+                    // The caller gets the error only once the member has ceased to serve.
                     return match context.state() {
                         Some(MemberState::Opening | MemberState::Running) => Poll::Pending,
                         _ => Poll::Ready(Err(error.clone())),
                     };
                 }
                 Phase::Deleting(delete, error) => {
-                    return Poll::Ready(Err(match ready!(delete.poll(context)) {
-                        Ok(()) => error.clone(),
-                        Err(_) => GroupError::InDoubt(group),
-                    }));
+                    return match ready!(delete.poll(context)) {
+                        Ok(()) => Poll::Ready(Err(error.clone())),
+                        // `error` would tell the caller that the group is deleted.
+                        Err(_) => Poll::Ready(Err(GroupError::InDoubt(group))),
+                    };
                 }
             };
         }
@@ -104,44 +118,48 @@ impl GroupOperation for Create {
 }
 
 /// Checks that the requested hosts can take a member, and that this host is not full. This host
-/// needs space for the founder even if it is not one of the requested hosts.
+/// needs space for the initial member even if it is not one of the requested hosts.
 fn check_hosts(
     timer: &mut ProblemTimer,
     hosts: &[NodeId],
     context: &GoalContext<'_>,
 ) -> Outcome<()> {
     let shared = context.shared();
-    let checked = match shared.is_full() {
-        true => Err((shared.host_id(), HostProblem::Full)),
-        false => ready!(timer.check_hosts(
-            &shared.hosts(),
-            hosts,
-            context.founder_level(),
-            context.now_us()
-        )),
-    };
-    Poll::Ready(checked.map_err(|(host, problem)| GroupError::Host { host, problem }))
+    if shared.is_full() {
+        let host = shared.host_id();
+        return Poll::Ready(Err(GroupError::Host { host, problem: HostProblem::Full }));
+    }
+
+    let level = context.bootstrap_level();
+    timer.check_hosts(&shared.hosts(), hosts, level, context.now_us()).map_err(unfit_host)
 }
 
-/// Waits for the founder to run. If its backup would raise the hosts' agreed level, each host must
-/// support that.
-fn check_founder(
+/// Waits for the initial member to run, and checks that the hosts support the versions that its
+/// state has. A *level* is such a set of versions, encoded.
+fn check_initial_member(
     timer: &mut ProblemTimer,
     group: GroupId,
     context: &GoalContext<'_>,
 ) -> Outcome<()> {
     let level = ready!(running(group, context))?.applied_state.version;
-    if supports(context.founder_level(), level) {
+    if supports(context.bootstrap_level(), level) {
         return Poll::Ready(Ok(()));
     }
+
+    // The backup is of a higher level than the hosts have agreed on, and its group would raise the
+    // agreed level. So every host that runs groups must support it, not only the requested ones.
     let rows = context.shared().hosts();
     let hosts: Vec<_> = rows.iter().filter(|row| !row.lacks_groups).map(|row| row.id).collect();
-    let checked = timer.check_hosts(&rows, &hosts, level, context.now_us());
-    checked.map_err(|(host, problem)| GroupError::Host { host, problem })
+    timer.check_hosts(&rows, &hosts, level, context.now_us()).map_err(unfit_host)
 }
 
-/// Removes the founder and marks its group as deleted. Returns the phase that then reports `error`.
+fn unfit_host((host, problem): (NodeId, HostProblem)) -> GroupError {
+    GroupError::Host { host, problem }
+}
+
+/// Removes the initial member and marks its group as deleted. Returns the phase that then reports
+/// `error`.
 fn discard(context: &mut GoalContext<'_>, error: GroupError) -> Phase {
-    context.remove(true);
+    context.delete_group();
     Phase::Discarding(error)
 }

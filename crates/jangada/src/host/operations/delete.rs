@@ -33,19 +33,25 @@ impl GroupOperation for Delete {
         let in_doubt = GroupError::InDoubt(self.group());
         let status = match ready!(self.observer.status(context)) {
             Ok(status) => status,
+            // The tombstone is there. It does not matter whose proposal has caused it.
             Err(GroupError::Deleted(_)) => return Poll::Ready(Ok(())),
+            // A proposal may still be committed, so the error must not say that nothing was changed
+            // (operations invariant 3).
             Err(_) if self.proposals.is_begun() => return Poll::Ready(Err(in_doubt)),
             Err(error) => return Poll::Ready(Err(error)),
         };
+
         let now_us = context.now_us();
         if self.begun_us.is_some_and(|begun_us| now_us - begun_us >= request_wait_us(context)) {
             return Poll::Ready(Err(in_doubt));
         }
-        if self.proposals.record_if_due(context, &status)
-            && let Some(handle) = context.handle()
-        {
-            self.begun_us.get_or_insert(now_us);
-            handle.propose_change(GroupChange::Delete);
+
+        if self.proposals.is_due(context, &status) {
+            self.proposals.record(context, &status);
+            if let Some(handle) = context.handle() {
+                self.begun_us.get_or_insert(now_us);
+                handle.propose_change(GroupChange::Delete);
+            }
         }
         Poll::Pending
     }

@@ -26,11 +26,12 @@ impl GroupOperation for Discard {
     fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<()> {
         match context.state() {
             Some(MemberState::Failed(_)) => {
-                context.remove(false);
+                context.remove_member();
                 Poll::Pending
             }
             Some(MemberState::Closing) => Poll::Pending,
             Some(MemberState::Removed | MemberState::Deleted) => Poll::Ready(Ok(())),
+            // The group may count on this member's vote and entries.
             Some(MemberState::Opening | MemberState::Running) => {
                 Poll::Ready(Err(GroupError::NotFailed(self.0)))
             }
@@ -52,11 +53,12 @@ impl GroupOperation for ForceDelete {
     fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<()> {
         match context.state() {
             Some(MemberState::Opening | MemberState::Running | MemberState::Failed(_)) => {
-                context.remove(true);
+                context.delete_group();
                 Poll::Pending
             }
             Some(MemberState::Closing) => Poll::Pending,
             Some(MemberState::Deleted) => Poll::Ready(Ok(())),
+            // A removed member's tombstone says nothing about the group, which may go on elsewhere.
             Some(MemberState::Removed) | None => Poll::Ready(Err(GroupError::NotHere(self.0))),
         }
     }

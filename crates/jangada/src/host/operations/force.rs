@@ -8,7 +8,7 @@
 
 use std::task::{Poll, ready};
 
-use jangada_raft::{Configuration, RoleKind};
+use jangada_raft::{Configuration, NodeId, RoleKind};
 
 use super::hosts::{GRACE_PERIOD_US, ProblemTimer, is_majority_up};
 use super::moving::hosts_of;
@@ -71,24 +71,29 @@ impl GroupOperation for Force {
         let group = self.group;
         let now_us = context.now_us();
         let status = ready!(running(group, context))?;
-        let is_alone = |configuration: &Configuration| {
-            configuration.forced && configuration.voters == [status.id]
-        };
         let waited_us = now_us - *self.since_us.get_or_insert(now_us);
-        if self.is_forced || is_alone(&status.configuration) {
-            let serves = status.soft_state.leader.is_some()
-                && is_alone(status.applied_state.membership.configuration());
-            return match serves {
-                true => Poll::Ready(Ok(())),
-                false if waited_us < request_wait_us(context) => Poll::Pending,
-                false => Poll::Ready(Err(GroupError::InDoubt(group))),
-            };
+
+        // The member is forced already, by this operation or by an earlier one whose caller tries
+        // again. It remains to wait until the member serves.
+        if self.is_forced || is_forced_alone(&status.configuration, status.id) {
+            let applied = status.applied_state.membership.configuration();
+            if status.soft_state.leader.is_some() && is_forced_alone(applied, status.id) {
+                return Poll::Ready(Ok(()));
+            }
+            if waited_us >= request_wait_us(context) {
+                return Poll::Ready(Err(GroupError::InDoubt(group)));
+            }
+            return Poll::Pending;
         }
+
+        // A new member without a configuration would continue the group with an empty state.
         if status.configuration.voters.is_empty() {
             let reason = "it has received nothing of the group's state".to_owned();
             return Poll::Ready(Err(GroupError::Failed { group, reason }));
         }
 
+        // Refuse only after the whole watch, because until then the signs of a quorum may be left
+        // over from hosts that have just failed.
         let timeouts_us = context.options().election_timeout_us.saturating_mul(WATCHED_TIMEOUTS);
         let watch_us = timeouts_us.max(GRACE_PERIOD_US);
         let (could_elect, first) = match &self.caller {
@@ -99,13 +104,26 @@ impl GroupOperation for Force {
         if has_quorum && waited_us >= watch_us {
             return Poll::Ready(Err(GroupError::HasQuorum(group)));
         }
-        if self.no_quorum.lasts(!has_quorum, now_us, watch_us) && context.force(first) {
+
+        // Force only if there was no sign of a quorum for a whole watch without a break, because a
+        // host that has just started needs that long to hear from the others.
+        self.no_quorum.record(!has_quorum, now_us);
+        if !self.no_quorum.has_lasted(watch_us, now_us) {
+            return Poll::Pending;
+        }
+        let is_reopening = context.force(first);
+        if is_reopening {
             tracing::warn!(%group, "a group is forced to have this host as its only voter");
             self.is_forced = true;
             self.since_us = None;
         }
         Poll::Pending
     }
+}
+
+/// Whether `configuration` comes from a forced recovery that has made `member` the only voter.
+fn is_forced_alone(configuration: &Configuration, member: NodeId) -> bool {
+    configuration.forced && configuration.voters == [member]
 }
 
 /// Whether the member leads, or hears from a leader. It is not enough that it names one, because a
@@ -120,6 +138,8 @@ fn has_leader(context: &GoalContext<'_>, status: &Status) -> bool {
 fn are_enough_hosts_up(context: &GoalContext<'_>, status: &Status) -> bool {
     let Configuration { voters, outgoing, .. } = &*status.configuration;
     let rows = context.shared().hosts();
+
+    // A joint configuration needs both majorities. In any other, `outgoing` is empty.
     let is_up = |voters: &Vec<_>| voters.is_empty() || is_majority_up(&rows, &hosts_of(voters));
     is_up(voters) && is_up(outgoing)
 }

@@ -156,6 +156,7 @@ impl<M: StateMachine> Groups<M> {
     /// As [`crate::Groups::force_single_member_with`]. `first` reaches the state machine as the
     /// payload of an ordinary entry of version 1.
     pub fn force_single_member_with(&self, id: GroupId, first: &[u8]) -> Response<()> {
+        // The command has the same limit as those of a split.
         if first.len() > SPLIT_COMMAND_BYTES_MAX {
             return ResponseFuture::ready(Err(GroupError::Command(ProposeError::TooLarge)));
         }
@@ -184,11 +185,11 @@ struct Operations {
 
 impl Operations {
     fn create(&self, id: GroupId, backup: Option<Backup>, hosts: &[NodeId]) -> Response<GroupId> {
-        self.submit(sorted(hosts).map(|hosts| Create::new(id, hosts, backup)))
+        self.submit(checked_hosts(hosts).map(|hosts| Create::new(id, hosts, backup)))
     }
 
     fn set_hosts(&self, id: GroupId, hosts: &[NodeId]) -> Response<()> {
-        self.submit(sorted(hosts).map(|hosts| Move::new(Observer::new(id), hosts)))
+        self.submit(checked_hosts(hosts).map(|hosts| Move::new(Observer::new(id), hosts)))
     }
 
     fn split(&self, id: GroupId, commands: SplitCommands) -> Response<GroupId> {
@@ -200,19 +201,23 @@ impl Operations {
 
     /// Passes an operation to the event thread of its group, unless its arguments were invalid.
     fn submit<O: GroupOperation>(&self, operation: Result<O, GroupError>) -> Response<O::Output> {
-        let error = match operation {
-            Err(error) => error,
-            Ok(operation) if operation.group() == GroupId::ROOT => GroupError::Root,
-            Ok(_) if Arc::strong_count(&self.permits) > OPERATIONS_MAX => GroupError::Busy,
-            Ok(operation) => {
-                let (response, responder) = ResponseFuture::new();
-                let responder = Some(responder);
-                let _permit = self.permits.clone();
-                self.host.submit(Box::new(Submitted { operation, responder, _permit }));
-                return response;
-            }
+        let operation = match operation {
+            Ok(operation) => operation,
+            Err(error) => return ResponseFuture::ready(Err(error)),
         };
-        ResponseFuture::ready(Err(error))
+        // The root group lists the hosts themselves, and changes only through the node's handle.
+        if operation.group() == GroupId::ROOT {
+            return ResponseFuture::ready(Err(GroupError::Root));
+        }
+        if Arc::strong_count(&self.permits) > OPERATIONS_MAX {
+            return ResponseFuture::ready(Err(GroupError::Busy));
+        }
+
+        let (response, responder) = ResponseFuture::new();
+        let submitted =
+            Submitted { operation, responder: Some(responder), _permit: self.permits.clone() };
+        self.host.submit(Box::new(submitted));
+        response
     }
 
     fn status(&self, id: GroupId) -> Result<GroupStatus, GroupError> {
@@ -227,11 +232,23 @@ impl Operations {
 
     fn hosts(&self) -> Vec<HostStatus> {
         let status = self.host.hosts().into_iter().map(|row| {
-            let (is_full, members, leaders) = row
-                .state
-                .map_or((false, 0, 0), |state| (state.is_full, state.members, state.leaders));
-            let is_up = row.is_up && row.state.is_some();
-            HostStatus { id: row.id, is_up, is_full, members, leaders }
+            let Some(state) = row.state else {
+                // The host is down or runs no groups, and either way it can take no member.
+                return HostStatus {
+                    id: row.id,
+                    is_up: false,
+                    is_full: false,
+                    members: 0,
+                    leaders: 0,
+                };
+            };
+            HostStatus {
+                id: row.id,
+                is_up: row.is_up,
+                is_full: state.is_full,
+                members: state.members,
+                leaders: state.leaders,
+            }
         });
         status.collect()
     }
@@ -239,21 +256,26 @@ impl Operations {
 
 /// Validates the hosts that a caller has requested for a group, and returns them ordered by ID. An
 /// ID above [`HOST_ID_MAX`] is reported as an unknown host.
-fn sorted(hosts: &[NodeId]) -> Result<Vec<NodeId>, GroupError> {
+fn checked_hosts(hosts: &[NodeId]) -> Result<Vec<NodeId>, GroupError> {
     if let Some(&host) = hosts.iter().find(|host| **host > HOST_ID_MAX) {
         return Err(GroupError::Host { host, problem: HostProblem::Unknown });
     }
+
+    // `hosts_of` leaves the ID of a host as it is, sorts, and removes duplicates.
     let sorted = hosts_of(hosts);
-    let is_valid = (1..=VOTERS_MAX).contains(&hosts.len()) && sorted.len() == hosts.len();
-    if is_valid { Ok(sorted) } else { Err(GroupError::InvalidHosts) }
+    let has_duplicates = sorted.len() != hosts.len();
+    if has_duplicates || !(1..=VOTERS_MAX).contains(&hosts.len()) {
+        return Err(GroupError::InvalidHosts);
+    }
+    Ok(sorted)
 }
 
 fn list(host: &SharedHost) -> Vec<GroupStatus> {
     host.rows().iter().filter_map(status_of).collect()
 }
 
-/// Builds a group's status from its member's row. Returns `None` if the member has left this host,
-/// or is leaving.
+/// Builds a group's status from its member's *row*, which is what the host has last published of
+/// that member. Returns `None` if the member has left this host, or is leaving.
 fn status_of(row: &Row) -> Option<GroupStatus> {
     let state = match &row.state {
         MemberState::Opening => GroupState::Opening,
@@ -261,27 +283,30 @@ fn status_of(row: &Row) -> Option<GroupStatus> {
             Some(Trouble::Quarantined) => GroupState::Quarantined,
             Some(Trouble::Diverged) => GroupState::Diverged,
             Some(Trouble::Blocked) => GroupState::Blocked,
+            // A member that has failed is no longer `Running`, and the arm below has its reason.
             Some(Trouble::Failed) | None => GroupState::Running,
         },
         MemberState::Failed(reason) => GroupState::Failed(reason.to_string()),
         MemberState::Closing | MemberState::Removed | MemberState::Deleted => return None,
     };
+
     let id = row.place.group;
     let troubles = row.health.by_host(row.place.member).into_iter();
     let problems = troubles.map(|(host, trouble)| (host, MemberProblem::of(trouble))).collect();
-    let Some(status) = row.handle.as_ref().map(|handle| handle.status()) else {
-        let hosts = Vec::new();
-        let joining = Vec::new();
+
+    // Only a running member has a handle, through which its configuration and leader are known.
+    let Some(handle) = &row.handle else {
         return Some(GroupStatus {
             id,
             state,
-            hosts,
-            joining,
+            hosts: Vec::new(),
+            joining: Vec::new(),
             leader: None,
             applied: Index(0),
             problems,
         });
     };
+    let status = handle.status();
     let configuration = status.applied_state.membership.configuration();
     Some(GroupStatus {
         id,
@@ -314,16 +339,24 @@ impl GroupsWatch {
         // task that has used up its budget, and the future could then never progress.
         WatchFuture::new(tokio::task::coop::unconstrained(async move {
             loop {
+                // This comes before the list is read, so that a change during the reading ends the
+                // wait below.
                 self.changes.mark_unchanged();
                 let groups = list(&self.host);
+
+                // Only this test ends the watch. The channel never closes, because `self.host` owns
+                // its sender, and a stopped host keeps its last list. So the wait below would last
+                // for ever.
                 if self.host.is_stopped() {
                     return None;
                 }
-                let compared =
-                    groups.iter().map(|group| GroupStatus { applied: Index(0), ..group.clone() });
-                let compared = Some(compared.collect());
-                if self.seen != compared {
-                    self.seen = compared;
+
+                // Every write raises an applied index, so the comparison leaves the indexes out.
+                let without_index =
+                    |group: &GroupStatus| GroupStatus { applied: Index(0), ..group.clone() };
+                let compared: Vec<GroupStatus> = groups.iter().map(without_index).collect();
+                if self.seen.as_ref() != Some(&compared) {
+                    self.seen = Some(compared);
                     return Some(groups);
                 }
                 self.changes.changed().await.ok()?;

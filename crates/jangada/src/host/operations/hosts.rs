@@ -18,12 +18,18 @@ pub(super) fn problem(rows: &[HostRow], host: NodeId, level: u16) -> Option<Host
     let Some(row) = rows.iter().find(|row| row.id == host) else {
         return Some(HostProblem::Unknown);
     };
-    match &row.state {
-        _ if !row.is_up => Some(HostProblem::Down),
-        None => Some(HostProblem::NoGroups),
-        Some(state) if !supports(state.level, level) => Some(HostProblem::Outdated),
-        Some(state) => state.is_full.then_some(HostProblem::Full),
+    if !row.is_up {
+        return Some(HostProblem::Down);
     }
+    // Only hosts that run groups send reports. The first report may also be still on its way.
+    let Some(state) = &row.state else { return Some(HostProblem::NoGroups) };
+    if !supports(state.level, level) {
+        return Some(HostProblem::Outdated);
+    }
+    if state.is_full {
+        return Some(HostProblem::Full);
+    }
+    None
 }
 
 /// Whether more than half of `hosts` are connected to this one, which counts as connected.
@@ -41,10 +47,17 @@ pub(super) struct ProblemTimer {
 }
 
 impl ProblemTimer {
-    /// Records whether the problem is present now, and returns whether it has been present for at
-    /// least `limit_us`.
-    pub(super) fn lasts(&mut self, is_present: bool, now_us: u64, limit_us: u64) -> bool {
-        self.since_us = is_present.then(|| self.since_us.unwrap_or(now_us));
+    /// Records whether the problem is present now.
+    pub(super) fn record(&mut self, is_present: bool, now_us: u64) {
+        if !is_present {
+            self.since_us = None;
+        } else if self.since_us.is_none() {
+            self.since_us = Some(now_us);
+        }
+    }
+
+    /// Whether the problem has been present for at least `limit_us`.
+    pub(super) fn has_lasted(&self, limit_us: u64, now_us: u64) -> bool {
         self.since_us.is_some_and(|since_us| now_us - since_us >= limit_us)
     }
 
@@ -58,13 +71,24 @@ impl ProblemTimer {
         level: u16,
         now_us: u64,
     ) -> Poll<Result<(), (NodeId, HostProblem)>> {
-        let unfit = hosts.iter().filter_map(|host| Some((*host, problem(rows, *host, level)?)));
-        let is_certain = |problem| matches!(problem, HostProblem::Full | HostProblem::Outdated);
-        let unfit = unfit.min_by_key(|(_, problem)| !is_certain(*problem));
-        let lasts = self.lasts(unfit.is_some(), now_us, GRACE_PERIOD_US);
-        match unfit {
+        let mut first_unfit = None;
+        for &host in hosts {
+            match problem(rows, host, level) {
+                Some(problem @ (HostProblem::Full | HostProblem::Outdated)) => {
+                    self.record(true, now_us);
+                    return Poll::Ready(Err((host, problem)));
+                }
+                Some(problem) if first_unfit.is_none() => first_unfit = Some((host, problem)),
+                Some(_) | None => {}
+            }
+        }
+
+        // Any other problem may only mean that this host has not heard from that one yet. The time
+        // runs while any host is unfit, even if that is not always the same one.
+        self.record(first_unfit.is_some(), now_us);
+        match first_unfit {
             None => Poll::Ready(Ok(())),
-            Some(unfit @ (_, problem)) if lasts || is_certain(problem) => Poll::Ready(Err(unfit)),
+            Some(unfit) if self.has_lasted(GRACE_PERIOD_US, now_us) => Poll::Ready(Err(unfit)),
             Some(_) => Poll::Pending,
         }
     }

@@ -30,6 +30,7 @@ use super::observer::{Observer, slow_wait_us};
 use super::{GroupError, GroupOperation, HostProblem, Outcome, take_answer};
 use crate::handle::admin::ResponseFuture;
 use crate::host::goal::GoalContext;
+use crate::host::shared::HostRow;
 use crate::machine::applied_state::{AppliedState, Membership, members_of};
 use crate::member::{ChangeError, GroupId, Status, host_of, member_id};
 
@@ -89,17 +90,27 @@ impl GroupOperation for Move {
     }
 
     fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<()> {
-        let requested =
-            self.withdrawal.as_ref().map_or(&self.wanted, |withdrawal| &withdrawal.hosts);
+        let requested = match &self.withdrawal {
+            Some(withdrawal) => &withdrawal.hosts,
+            None => &self.wanted,
+        };
         let is_leaving = !requested.contains(&context.shared().host_id());
+
         Poll::Ready(match ready!(self.advance(context)) {
-            Ok(()) => self.withdrawal.take().map_or(Ok(()), |withdrawal| Err(withdrawal.error)),
+            Ok(()) => match self.withdrawal.take() {
+                // The goal that was reached is the withdrawal, so the caller's move has failed.
+                Some(withdrawal) => Err(withdrawal.error),
+                None => Ok(()),
+            },
             // This host's member is meant to leave, and a peer may report its removal before the
             // move's last entries arrive here. Only the end of a move removes a member. If that was
             // a concurrent move, the group is in the same state as if that move had followed this
             // one, so the operation has succeeded either way.
             Err(GroupError::NotHere(_)) if is_leaving && self.is_begun() => Ok(()),
+            // These two settle the outcome, whatever has become of our requests.
             Err(error @ (GroupError::Replaced(_) | GroupError::Deleted(_))) => Err(error),
+            // The leader completes an accepted move without this operation, so the error must not
+            // say that nothing was changed (operations invariant 3).
             Err(_) if self.is_begun() => Err(GroupError::InDoubt(self.group())),
             Err(error) => Err(error),
         })
@@ -142,46 +153,73 @@ impl Move {
         // The new members may have caught up before the withdrawal reached the leader. The original
         // move has then succeeded, so the operation cancels the withdrawal.
         let voters = hosts_of(&current.voters);
-        if let Some(withdrawal) = self.withdrawal.take_if(|withdrawal| withdrawal.hosts == voters) {
-            self.wanted = withdrawal.hosts;
+        if let Some(withdrawal) = &mut self.withdrawal
+            && withdrawal.hosts == voters
+        {
+            self.wanted = std::mem::take(&mut withdrawal.hosts);
+            self.withdrawal = None;
         }
+
+        // The target is where the group ends up if nobody requests anything more.
         let is_catching_up = !current.pending_voters.is_empty();
         let target = if is_catching_up { hosts_of(&current.pending_voters) } else { voters };
-        let is_withdrawing =
-            self.withdrawal.as_ref().is_some_and(|withdrawal| withdrawal.hosts == target);
         let waited_us = self.waited_us(&status, now_us);
 
         if target == self.wanted {
+            // No further request is needed, whoever has made the one that took effect.
             self.is_accepted = true;
             self.has_changed = true;
             self.request = None;
-            if !current.is_joint() && !is_catching_up {
+            if !current.is_joint() {
+                if is_catching_up {
+                    return self.watch_joining(context, &status, waited_us);
+                }
                 return Poll::Ready(Ok(()));
             }
-            if !current.is_joint() {
-                return self.watch_joining(context, &status, waited_us);
-            }
-        } else if self.is_accepted || (self.withdrawal.is_some() && !is_withdrawing) {
+        } else if self.is_replaced_by(&target) {
             return Poll::Ready(Err(GroupError::Replaced(group)));
         }
+
+        // The group is stuck in a split or in a change of its configuration.
         if waited_us >= slow_wait_us(context) {
             let is_splitting = status.applied_state.pending_split().is_some();
             let error =
                 if is_splitting { GroupError::Splitting } else { GroupError::ChangingHosts };
             return Poll::Ready(Err(error(group)));
         }
+
+        // An accepted move gets here only in its joint configuration, which the leader ends without
+        // any further request.
         if self.is_accepted || !self.may_request(&status, now_us) {
             return Poll::Pending;
         }
         self.request_change(context, &status.applied_state)
     }
 
+    /// Whether a later move has taken the place of this one, given that the group heads for
+    /// `target` and not for the wanted hosts. Another request would undo that later move.
+    fn is_replaced_by(&self, target: &[NodeId]) -> bool {
+        if self.is_accepted {
+            return true;
+        }
+        match &self.withdrawal {
+            // Until the withdrawal takes effect, the group heads for the hosts of our own move.
+            Some(withdrawal) => withdrawal.hosts != target,
+            // Our move has not taken effect yet, so it comes after the one that the group follows.
+            None => false,
+        }
+    }
+
     /// Returns the time since this operation last saw the group's configuration change or the group
     /// split.
     fn waited_us(&mut self, status: &Status, now_us: u64) -> u64 {
         let changed_at = status.applied_state.changed_at();
-        self.progress.take_if(|(seen, _)| *seen != changed_at);
-        now_us - self.progress.get_or_insert((changed_at, now_us)).1
+        let since_us = match self.progress {
+            Some((seen, since_us)) if seen == changed_at => since_us,
+            _ => now_us,
+        };
+        self.progress = Some((changed_at, since_us));
+        now_us - since_us
     }
 
     /// Records the leader's answer to the request, if the answer has arrived.
@@ -193,6 +231,7 @@ impl Move {
                 self.has_changed = true;
             }
             Some(Err(error)) => {
+                // After these two errors, the request may have reached the leader's log.
                 self.has_changed |= matches!(error, ChangeError::InDoubt | ChangeError::Stopped);
                 self.refusal = Some((error, now_us));
             }
@@ -220,6 +259,9 @@ impl Move {
         let membership = &applied.membership;
         let rows = context.shared().hosts();
         let now_us = context.now_us();
+
+        // Only hosts that do not vote yet must be fit. A move must be able to keep a voter whose
+        // host is down or full.
         let voters = hosts_of(&membership.configuration().voters);
         let mut new = self.wanted.clone();
         new.retain(|host| !voters.contains(host));
@@ -229,11 +271,17 @@ impl Move {
         // A configuration is in force as soon as it is appended. If it lacked a running majority,
         // the group could commit nothing more, not even an entry that undoes the change.
         let would_stall = self.wanted != voters && !is_majority_up(&rows, &self.wanted);
+        // The leader also refuses if the wanted voters have no majority without those that are
+        // recovering lost entries. Only the leader knows when that ends, so it is asked again.
         let is_recovering = matches!(self.refusal, Some((ChangeError::Recovering, _)));
-        if self.no_quorum.lasts(would_stall || is_recovering, now_us, GRACE_PERIOD_US) {
+        self.no_quorum.record(would_stall || is_recovering, now_us);
+        if self.no_quorum.has_lasted(GRACE_PERIOD_US, now_us) {
             return Poll::Ready(Err(GroupError::NoQuorum(self.group())));
         }
+
         if !would_stall {
+            // The tag names the configuration on which the request is based, so the leader refuses
+            // a request that comes late (operations invariant 1).
             let tag = ConfigurationTag::of(membership.configuration());
             let change = plan(membership, &self.wanted);
             self.request = context.handle().map(|handle| handle.change_members(tag, change));
@@ -249,44 +297,75 @@ impl Move {
         waited_us: u64,
     ) -> Outcome<()> {
         let rows = context.shared().hosts();
-        let now_us = context.now_us();
-        let current = status.applied_state.membership.configuration();
-        let mut joining = current.pending_voters.clone();
-        joining.retain(|member| !current.voters.contains(member));
-
-        // Only the leader knows which members respond. A member that is still being opened is
-        // silent although its host is up.
-        let leads = status.soft_state.role == RoleKind::Leader;
-        let silent = joining.iter().find(|member| leads && !status.connected.contains_key(member));
-        let is_stuck = self.silent_member.lasts(silent.is_some(), now_us, slow_wait_us(context))
-            || waited_us >= CATCH_UP_US_MAX;
-        let level = status.applied_state.version;
-        let checked = self.unfit_host.check_hosts(&rows, &hosts_of(&joining), level, now_us);
-        let failed = joining.iter().find(|id| context.trouble_of(**id) == Some(Trouble::Failed));
-        let (host, problem) = match (checked, failed, silent.or(joining.first())) {
-            (Poll::Ready(Err(unfit)), ..) => unfit,
-            (_, Some(member), _) => (host_of(*member), HostProblem::MemberFailed),
-            (.., Some(member)) if is_stuck => (host_of(*member), HostProblem::Stuck),
-            _ => return Poll::Pending,
+        let Some((host, problem)) = self.check_joining(context, status, &rows, waited_us) else {
+            return Poll::Pending;
         };
 
-        let voters = hosts_of(&current.voters);
         // The leader may have promoted some of the new members already. The group returns to its
         // former hosts only if they all still vote and a majority of them is up, and otherwise
         // keeps its current voters.
-        let former = self.former.take().filter(|former| {
+        let voters = hosts_of(&status.applied_state.membership.configuration().voters);
+        let can_return_to = |former: &[NodeId]| {
             former.iter().all(|host| voters.contains(host)) && is_majority_up(&rows, former)
-        });
-        let hosts = std::mem::replace(&mut self.wanted, former.unwrap_or(voters));
+        };
+        let fallback = match self.former.take() {
+            Some(former) if can_return_to(&former) => former,
+            _ => voters,
+        };
+
+        // The withdrawal is a move of its own, which the next polls request and wait for.
+        let hosts = std::mem::replace(&mut self.wanted, fallback);
         let error = GroupError::Withdrawn { group: self.group(), host, problem };
         self.withdrawal = Some(Withdrawal { hosts, error });
         self.is_accepted = false;
         self.progress = None;
         Poll::Pending
     }
+
+    /// Updates the timers of the joining members. Returns the host of one that cannot catch up,
+    /// with the reason.
+    fn check_joining(
+        &mut self,
+        context: &GoalContext<'_>,
+        status: &Status,
+        rows: &[HostRow],
+        waited_us: u64,
+    ) -> Option<(NodeId, HostProblem)> {
+        let now_us = context.now_us();
+        let current = status.applied_state.membership.configuration();
+        let mut joining = current.pending_voters.clone();
+        joining.retain(|member| !current.voters.contains(member));
+
+        // Only the leader knows which members respond. A member that is still being opened is
+        // silent although its host is up, so silence is tolerated for as long as slow work.
+        let leads = status.soft_state.role == RoleKind::Leader;
+        let silent = joining.iter().find(|member| leads && !status.connected.contains_key(member));
+        self.silent_member.record(silent.is_some(), now_us);
+
+        // An unfit host or a failed member also causes silence, but tells the caller more.
+        let level = status.applied_state.version;
+        let checked = self.unfit_host.check_hosts(rows, &hosts_of(&joining), level, now_us);
+        if let Poll::Ready(Err(unfit)) = checked {
+            return Some(unfit);
+        }
+        let failed = joining.iter().find(|id| context.trouble_of(**id) == Some(Trouble::Failed));
+        if let Some(&member) = failed {
+            return Some((host_of(member), HostProblem::MemberFailed));
+        }
+
+        let is_stuck = self.silent_member.has_lasted(slow_wait_us(context), now_us)
+            || waited_us >= CATCH_UP_US_MAX;
+        if !is_stuck {
+            return None;
+        }
+        // If no member is known to be silent, nothing shows which one lags, so the first is named.
+        let member = silent.or(joining.first())?;
+        Some((host_of(*member), HostProblem::Stuck))
+    }
 }
 
-/// The hosts of these members, ordered by ID.
+/// The hosts of these members, ordered by ID and each once. A member's ID consists of its host's ID
+/// and a *generation*, which tells it from the group's earlier members on that host.
 pub(super) fn hosts_of(members: &[NodeId]) -> Vec<NodeId> {
     let mut hosts: Vec<NodeId> = members.iter().copied().map(host_of).collect();
     hosts.sort_unstable();
@@ -317,17 +396,17 @@ mod tests {
     #[test]
     fn a_plan_keeps_joining_members_and_gives_a_returning_host_a_new_generation() {
         let [one, two, three] = [1, 2, 3].map(NodeId);
-        let founder = member_id(1, one);
+        let initial = member_id(1, one);
         let removed = member_id(2, two);
         let joining = member_id(3, three);
-        let first = Configuration { voters: vec![founder, removed], ..Configuration::default() };
+        let first = Configuration { voters: vec![initial, removed], ..Configuration::default() };
         let membership = Membership::new(first).followed_by(Configuration {
-            voters: vec![founder],
+            voters: vec![initial],
             learners: vec![joining],
-            pending_voters: vec![founder, joining],
+            pending_voters: vec![initial, joining],
             ..Configuration::default()
         });
         let planned = plan(&membership, &[one, two, three]);
-        assert_eq!(planned.voters, [founder, joining, member_id(4, two)]);
+        assert_eq!(planned.voters, [initial, joining, member_id(4, two)]);
     }
 }

@@ -44,41 +44,55 @@ impl Observer {
         }
     }
 
-    /// Returns an observer for the founder of a new group. A founder cannot lag, so it needs no
-    /// read barrier.
-    pub(super) fn of_founder(group: GroupId) -> Observer {
+    /// Returns an observer for the initial member of a new group. That member cannot lag, so it
+    /// needs no read barrier.
+    pub(super) fn of_initial_member(group: GroupId) -> Observer {
         Observer { is_caught_up: true, ..Observer::new(group) }
     }
 
     /// The member's status, once it runs. Fails if the member is gone, has had no leader for a
     /// request timeout, or was forced meanwhile.
     pub(super) fn status(&mut self, context: &GoalContext<'_>) -> Outcome<Status> {
-        let status = match running(self.group, context) {
-            Poll::Ready(status) => Some(status?),
-            Poll::Pending => None,
+        let group = self.group;
+        let Poll::Ready(status) = running(group, context)? else {
+            let waited_us = self.count_leaderless_us(context);
+            if waited_us >= request_wait_us(context) {
+                return Poll::Ready(Err(GroupError::Opening(group)));
+            }
+            return Poll::Pending;
         };
-        if status.as_ref().is_some_and(|status| *self.member.get_or_insert(status.id) != status.id)
-        {
-            return Poll::Ready(Err(GroupError::NotHere(self.group)));
+
+        // The member was removed, and the host has a new one that knows nothing of our requests.
+        let first_member = *self.member.get_or_insert(status.id);
+        if status.id != first_member {
+            return Poll::Ready(Err(GroupError::NotHere(group)));
         }
+
         // The lost members may have carried out a request that the forced one has never received. A
-        // split that was repeated now would give its new group a second history.
-        if let Some(is_forced) = status.as_ref().map(|status| status.configuration.forced)
-            && self.was_forced.replace(is_forced) == Some(false)
-            && is_forced
-        {
-            return Poll::Ready(Err(GroupError::NoLeader(self.group)));
+        // split that was repeated now would give its new group a second history. A member that was
+        // forced before the operation began is no such danger.
+        let is_forced = status.configuration.forced;
+        let was_forced = self.was_forced.replace(is_forced);
+        if is_forced && was_forced == Some(false) {
+            return Poll::Ready(Err(GroupError::NoLeader(group)));
         }
-        let now_us = context.now_us();
-        if status.as_ref().is_some_and(|status| status.soft_state.leader.is_some()) {
+
+        // An election is no reason to fail, so the caller gets a status without a leader too.
+        if status.soft_state.leader.is_some() {
             self.leaderless_since_us = None;
-        } else if now_us - *self.leaderless_since_us.get_or_insert(now_us)
-            >= request_wait_us(context)
-        {
-            let error = if status.is_some() { GroupError::NoLeader } else { GroupError::Opening };
-            return Poll::Ready(Err(error(self.group)));
+        } else {
+            let waited_us = self.count_leaderless_us(context);
+            if waited_us >= request_wait_us(context) {
+                return Poll::Ready(Err(GroupError::NoLeader(group)));
+            }
         }
-        status.map_or(Poll::Pending, |status| Poll::Ready(Ok(status)))
+        Poll::Ready(Ok(status))
+    }
+
+    /// Records that the member has no leader now, and returns for how long that has been so.
+    fn count_leaderless_us(&mut self, context: &GoalContext<'_>) -> u64 {
+        let now_us = context.now_us();
+        now_us - *self.leaderless_since_us.get_or_insert(now_us)
     }
 
     /// Waits until the member has applied everything that was committed when the operation began.
@@ -91,6 +105,7 @@ impl Observer {
         if self.barrier.is_none() {
             self.barrier = context.handle().map(|handle| handle.read_barrier());
         }
+
         let group = self.group;
         match take_answer(&mut self.barrier) {
             Some(Ok(())) => {
@@ -99,6 +114,8 @@ impl Observer {
             }
             // If the member has stopped, a later poll finds the reason in the member's state.
             None | Some(Err(ReadError::Stopped)) => Poll::Pending,
+            // A barrier also fails if this member's state machine is stuck in a call. The caller
+            // should then ask another host, and not look for a lost leader.
             Some(Err(ReadError::NoLeader | ReadError::Lagging)) => {
                 let is_blocked = context.handle().is_some_and(|handle| handle.status().is_blocked);
                 let error = if is_blocked { GroupError::Blocked } else { GroupError::NoLeader };
@@ -152,26 +169,36 @@ pub(super) fn slow_wait_us(context: &GoalContext<'_>) -> u64 {
 /// group, and after each election timeout.
 #[derive(Default)]
 pub(super) struct Proposals {
-    /// The term, the basis and the time of the last proposal.
-    last: Option<(Term, Index, u64)>,
+    last: Option<Proposal>,
+}
+
+/// The circumstances in which a proposal was made.
+struct Proposal {
+    term: Term,
+    /// The index of the group's last change.
+    based_on: Index,
+    at_us: u64,
 }
 
 impl Proposals {
-    /// Returns whether a proposal is due, and if so records it as made. The caller must then
-    /// propose.
-    pub(super) fn record_if_due(&mut self, context: &GoalContext<'_>, status: &Status) -> bool {
-        let term = status.soft_state.term;
-        let based_on = status.applied_state.changed_at();
-        let now_us = context.now_us();
-        let is_recent = self.last.is_some_and(|(last_term, last_based_on, last_us)| {
-            (last_term, last_based_on) == (term, based_on)
-                && now_us - last_us < context.options().election_timeout_us
-        });
-        if is_recent || status.soft_state.leader.is_none() {
+    /// Whether the operation should propose now.
+    pub(super) fn is_due(&self, context: &GoalContext<'_>, status: &Status) -> bool {
+        if status.soft_state.leader.is_none() {
             return false;
         }
-        self.last = Some((term, based_on, now_us));
-        true
+        let Some(last) = &self.last else { return true };
+        last.term != status.soft_state.term
+            || last.based_on != status.applied_state.changed_at()
+            || context.now_us() - last.at_us >= context.options().election_timeout_us
+    }
+
+    /// Records that the operation proposes now.
+    pub(super) fn record(&mut self, context: &GoalContext<'_>, status: &Status) {
+        self.last = Some(Proposal {
+            term: status.soft_state.term,
+            based_on: status.applied_state.changed_at(),
+            at_us: context.now_us(),
+        });
     }
 
     /// Whether any proposal has been made.

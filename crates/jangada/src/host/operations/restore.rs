@@ -8,7 +8,7 @@ use jangada_wal::Disk;
 use crate::driver::restore::{OpenBackup, RestoreError};
 use crate::machine::StateMachine;
 
-/// A backup on its way to the job that opens the founder of a new group.
+/// A backup on its way to the job that opens the initial member of a new group.
 pub(crate) struct Backup(Box<dyn Read + Send>);
 
 impl Backup {

@@ -70,22 +70,34 @@ impl GroupOperation for Split {
         if let Phase::Established(new_group) = self.phase {
             return self.await_new_group(context, new_group).map(|()| Ok(new_group));
         }
+
         let status = match ready!(self.observer.status(context)) {
             Ok(status) => status,
+            // A proposal may still be committed, so the error must not say that nothing was changed
+            // (operations invariant 3).
             Err(_) if self.proposals.is_begun() => return Poll::Ready(Err(self.in_doubt())),
             Err(error) => return Poll::Ready(Err(error)),
         };
+
         if let Phase::Proposing(based_on) = self.phase {
             self.phase = Phase::Copying(ready!(self.propose(context, &status, based_on))?);
             self.since_us = None;
         }
+
+        // The split is pending in the old group until the new one is established. A split that is
+        // pending for another new group is a later one, so ours is over then too.
         let pending = status.applied_state.pending_split();
         if let Phase::Copying(new_group) = self.phase
             && pending.is_none_or(|pending| pending.new_group != new_group.0)
         {
+            // This changes `group()`, so the host polls next on the new group's thread.
             self.phase = Phase::Established(new_group);
             self.since_us = None;
-        } else if self.waited_us(context) >= slow_wait_us(context) {
+            return Poll::Pending;
+        }
+
+        let waited_us = self.waited_us(context);
+        if waited_us >= slow_wait_us(context) {
             return Poll::Ready(Err(self.in_doubt()));
         }
         Poll::Pending
@@ -118,52 +130,87 @@ impl Split {
         if context.lacks_snapshots() {
             return Poll::Ready(Err(GroupError::NoSnapshots(group)));
         }
+
+        // Any of our proposals may be the one that has taken effect, not only the last.
         let last = applied.last_split();
         if let Some(new_group) = last.as_ref().map(|last| GroupId(last.new_group))
             && self.new_groups.contains(&new_group)
         {
             return Poll::Ready(Ok(new_group));
         }
+
+        // Another split has come since the operation began, or is still in progress. Our commands
+        // may no longer fit the group's state, so there is no further proposal.
         let last_index = last.as_ref().map_or(Index(0), |last| last.index);
-        let has_split = *self.earlier_split.get_or_insert(last_index) != last_index;
-        if has_split || applied.pending_split().is_some() {
-            // The group's last split is not ours, and a member remembers only the last split. Ours
-            // has certainly failed if it was never proposed, or if the other split had the same
-            // basis. Otherwise ours may have come first, unseen within one step or one snapshot,
-            // and a member or tombstone of our new group proves that it did.
-            let has_failed = based_on.is_none() || based_on == last.map(|last| last.based_on);
-            let created = self.new_groups.iter().find(|id| context.shared().row(**id).is_some());
-            return Poll::Ready(match has_failed {
-                true => Err(GroupError::Splitting(group)),
-                false => created.copied().ok_or(self.in_doubt()),
-            });
+        let earlier_index = *self.earlier_split.get_or_insert(last_index);
+        if last_index != earlier_index || applied.pending_split().is_some() {
+            let other_basis = last.map(|last| last.based_on);
+            return Poll::Ready(self.outcome_after_other_split(context, based_on, other_basis));
         }
+
+        // The group can split only between moves, and with commands that all members can decode.
+        // A lagging member would judge that by an outdated state.
         ready!(self.observer.catch_up(context))?;
         if !applied.membership.is_settled() {
             return Poll::Ready(Err(GroupError::ChangingHosts(group)));
         }
-        let SplitCommands { left, right, version } = &self.commands;
-        if *version > applied.versions().commands {
+        if self.commands.version > applied.versions().commands {
             return Poll::Ready(Err(GroupError::Command(ProposeError::UnsupportedVersion)));
         }
-        if self.proposals.record_if_due(context, status)
-            && let Some(handle) = context.handle()
-        {
-            // If the basis has changed without a split, no earlier proposal can take effect any
-            // more, so only the new basis must be remembered.
-            let based_on = applied.changed_at();
-            let new_group = context.shared().new_group_id();
-            self.new_groups.push(new_group);
-            let left = left.clone();
-            let right = right.clone();
-            let version = *version;
-            handle.propose_change(GroupChange::Split { based_on, new_group, left, right, version });
-            self.phase = Phase::Proposing(Some(based_on));
+
+        if self.proposals.is_due(context, status) {
+            self.send_proposal(context, status);
         }
-        if self.proposals.is_begun() && self.waited_us(context) >= request_wait_us(context) {
-            return Poll::Ready(Err(self.in_doubt()));
+
+        // The time limit counts from the first proposal. Before that, the observer limits the wait
+        // for a leader.
+        if self.proposals.is_begun() {
+            let waited_us = self.waited_us(context);
+            if waited_us >= request_wait_us(context) {
+                return Poll::Ready(Err(self.in_doubt()));
+            }
         }
         Poll::Pending
+    }
+
+    /// Proposes the split entry once, with a new group of its own.
+    fn send_proposal(&mut self, context: &GoalContext<'_>, status: &Status) {
+        self.proposals.record(context, status);
+        let Some(handle) = context.handle() else { return };
+
+        let based_on = status.applied_state.changed_at();
+        let new_group = context.shared().new_group_id();
+        self.new_groups.push(new_group);
+        let left = self.commands.left.clone();
+        let right = self.commands.right.clone();
+        let version = self.commands.version;
+        handle.propose_change(GroupChange::Split { based_on, new_group, left, right, version });
+
+        // If the basis has changed without a split, no earlier proposal can take effect any more,
+        // so only the new basis must be remembered.
+        self.phase = Phase::Proposing(Some(based_on));
+    }
+
+    /// Decides the result if the group's last split is not ours. `own_basis` is the basis of our
+    /// last proposal, and `other_basis` is that of the other split.
+    fn outcome_after_other_split(
+        &self,
+        context: &GoalContext<'_>,
+        own_basis: Option<Index>,
+        other_basis: Option<Index>,
+    ) -> Result<GroupId, GroupError> {
+        // Ours has certainly failed if it was never proposed, or if the other split had the same
+        // basis, because only one change can follow a basis.
+        if own_basis.is_none() || own_basis == other_basis {
+            return Err(GroupError::Splitting(self.observer.group));
+        }
+
+        // Ours may have come first, unseen within one step or one snapshot, because a member
+        // remembers only the last split. A member or tombstone of our new group proves that it did.
+        match self.new_groups.iter().find(|id| context.shared().row(**id).is_some()) {
+            Some(&created) => Ok(created),
+            None => Err(self.in_doubt()),
+        }
     }
 
     /// Waits until the new group's member here has applied its command. The new group is certain to
@@ -176,10 +223,16 @@ impl Split {
                 applied.applied.index == Index(0)
                     || pending.is_some_and(|pending| pending.new_group == new_group.0)
             }
+            // Without any state, the host has yet to create the member. With one, the member has
+            // failed or is gone, and no wait would help.
             Poll::Ready(Err(_)) => context.state().is_none(),
         };
-        let waits = is_starting && self.waited_us(context) < request_wait_us(context);
-        if waits { Poll::Pending } else { Poll::Ready(()) }
+        if !is_starting {
+            return Poll::Ready(());
+        }
+
+        let waited_us = self.waited_us(context);
+        if waited_us < request_wait_us(context) { Poll::Pending } else { Poll::Ready(()) }
     }
 
     /// Returns how long the current phase has been waiting. The first call in a phase starts the

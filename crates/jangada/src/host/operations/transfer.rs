@@ -39,20 +39,24 @@ impl GroupOperation for Transfer {
         let now_us = context.now_us();
         let status = ready!(self.observer.status(context))?;
         ready!(self.observer.catch_up(context))?;
+
         let voters = &status.configuration.voters;
         let Some(&to) = voters.iter().find(|voter| host_of(**voter) == host) else {
             return Poll::Ready(Err(GroupError::NotVoter { group, host }));
         };
+
         let answer = take_answer(&mut self.request);
         if status.soft_state.leader == Some(to) || answer == Some(Ok(to)) {
             return Poll::Ready(Ok(()));
         }
+
         // The group accepts no writes during a transfer, so a transfer that has timed out is not
         // repeated.
         let waited_us = now_us - *self.begun_us.get_or_insert(now_us);
         if answer == Some(Err(TransferError::TimedOut)) || waited_us >= request_wait_us(context) {
             return Poll::Ready(Err(GroupError::NotTransferred { group, host }));
         }
+
         // After any other failure, the request is repeated at the next poll rather than in this
         // one.
         if answer.is_none() && self.request.is_none() {
