@@ -117,18 +117,22 @@ impl Others<'_> {
         known: &Configuration,
         identity: Identity,
     ) -> Result<(), ForceError> {
+        // This server's own port is open and does not answer yet, so it must not be probed, under
+        // either its listed or its present addresses.
         let listed = known.addresses.get(&NodeId(identity.member)).into_iter().flatten();
         let ours: Vec<&str> = listed.chain(own).map(|address| host_port(address)).collect();
         let mut all: Vec<String> =
             known.addresses.values().flatten().chain(&self.seeds).cloned().collect();
         all.sort_unstable();
         all.dedup();
+
         for address in all.into_iter().filter(|address| !ours.contains(&host_port(address))) {
             match presence(&address, self.security, PROBE_TIMEOUT) {
                 Presence::Member(cluster) if cluster == identity.cluster => {
                     return Err(ForceError::OthersRun { address });
                 }
                 Presence::Silent => return Err(ForceError::OtherIsSilent { address }),
+                // A member of another cluster may have taken over the address.
                 Presence::Member(_) | Presence::Absent => {}
             }
         }
@@ -159,22 +163,8 @@ pub fn force_single_member<D: Disk + Clone>(
     applied_state: &AppliedState,
     check_gone: impl FnOnce(&Configuration) -> Result<(), ForceError>,
 ) -> Result<Vec<NodeId>, ForceError> {
-    let metadata = MemberMetadata::decode(&recovered.metadata).map_err(ForceError::Metadata)?;
-    if metadata.quarantine.is_some() {
-        return Err(ForceError::Quarantined);
-    }
-    let newest = recovered.configurations.last().map(|(at, newest)| (*at, newest));
-    if is_removed(own, applied_state, newest) {
-        return Err(ForceError::Removed);
-    }
-    let last = recovered.range.last_log_id();
-    if recovered.recovering || !recovered.faulty.is_empty() {
-        return Err(ForceError::Corrupted { ends: last.index });
-    }
-    let (applied, begins) = (applied_state.applied.index, recovered.range.prev.index);
-    if applied < begins {
-        return Err(ForceError::MachineBehind { applied, begins });
-    }
+    let metadata = check_fit_to_continue(own, recovered, applied_state)?;
+
     let mut others: Vec<NodeId> = members_of(&recovered.configuration).collect();
     others.sort_unstable();
     others.dedup();
@@ -183,30 +173,81 @@ pub fn force_single_member<D: Disk + Clone>(
     if !is_alone {
         check_gone(&recovered.configuration)?;
     }
+
+    // This comes before any new entry, which would otherwise keep the inflated term in the log.
     reset_inflated_term(own, wal, recovered, applied_state).map_err(ForceError::Log)?;
-    let time_ms = applied_state.time_ms;
-    let command = command.map(|command| Decision::Command(command.to_vec()));
-    if is_alone {
-        if let Some(command) = command
-            && !ends_with(wal, recovered, &command).map_err(ForceError::Log)?
-        {
-            begin_history(wal, recovered, time_ms, vec![command]).map_err(ForceError::Log)?;
-        }
-        end_recovery(metadata, wal, recovered).map_err(ForceError::Log)?;
-        return Ok(others);
+
+    // A member that is alone already needs no new configuration. It may be repeating a start that
+    // was interrupted, and must then not append the command a second time.
+    let mut decisions = Vec::new();
+    if !is_alone {
+        let configuration = forced_configuration(own, addresses, &recovered.configuration);
+        decisions.push(Decision::Configuration(configuration));
     }
-    let known = recovered.configuration.addresses.get(&own).cloned().unwrap_or_default();
-    let addresses = if addresses.is_empty() { known } else { addresses.to_vec() };
-    let configuration = Configuration {
+    if let Some(command) = command {
+        let command = Decision::Command(command.to_vec());
+        let is_appended =
+            is_alone && ends_with(wal, recovered, &command).map_err(ForceError::Log)?;
+        if !is_appended {
+            decisions.push(command);
+        }
+    }
+    if !decisions.is_empty() {
+        begin_history(wal, recovered, applied_state.time_ms, decisions).map_err(ForceError::Log)?;
+    }
+
+    end_recovery(metadata, wal, recovered).map_err(ForceError::Log)?;
+    Ok(others)
+}
+
+/// Fails if the member's data must not become that of the whole cluster. Returns its metadata.
+fn check_fit_to_continue(
+    own: NodeId,
+    recovered: &Recovered,
+    applied_state: &AppliedState,
+) -> Result<MemberMetadata, ForceError> {
+    // A quarantined member's state is known to be wrong.
+    let metadata = MemberMetadata::decode(&recovered.metadata).map_err(ForceError::Metadata)?;
+    if metadata.quarantine.is_some() {
+        return Err(ForceError::Quarantined);
+    }
+
+    // The cluster has gone on without a removed member, and may still run.
+    let newest = recovered.configurations.last().map(|(at, newest)| (*at, newest));
+    if is_removed(own, applied_state, newest) {
+        return Err(ForceError::Removed);
+    }
+
+    // Only another member could replace lost or corrupted entries, or send a snapshot that closes
+    // a gap between the state machine and the log.
+    if recovered.recovering || !recovered.faulty.is_empty() {
+        return Err(ForceError::Corrupted { ends: recovered.range.last_log_id().index });
+    }
+    let applied = applied_state.applied.index;
+    let begins = recovered.range.prev.index;
+    if applied < begins {
+        return Err(ForceError::MachineBehind { applied, begins });
+    }
+    Ok(metadata)
+}
+
+/// The configuration in which `own` is the only member. If `addresses` is empty, the member keeps
+/// those that `former` lists.
+fn forced_configuration(
+    own: NodeId,
+    addresses: &[String],
+    former: &Configuration,
+) -> Configuration {
+    let addresses = if addresses.is_empty() {
+        former.addresses.get(&own).cloned().unwrap_or_default()
+    } else {
+        addresses.to_vec()
+    };
+    Configuration {
         addresses: [(own, addresses)].into(),
         forced: true,
         ..Configuration::of_voters([own])
-    };
-    let decisions =
-        std::iter::once(Decision::Configuration(configuration)).chain(command).collect();
-    begin_history(wal, recovered, time_ms, decisions).map_err(ForceError::Log)?;
-    end_recovery(metadata, wal, recovered).map_err(ForceError::Log)?;
-    Ok(others)
+    }
 }
 
 /// Whether an earlier start has appended `decision`, and ended before the member ran. A member that
@@ -217,7 +258,8 @@ fn ends_with<D: Disk>(
     decision: &Decision,
 ) -> Result<bool, WalError> {
     let last = recovered.range.last;
-    if last == recovered.range.prev.index {
+    let is_empty = last == recovered.range.prev.index;
+    if is_empty {
         return Ok(false);
     }
     let (kind, _, payload) = decision.encode();
@@ -248,7 +290,8 @@ pub(crate) fn write_metadata<D: Disk>(
     recovered: &mut Recovered,
 ) -> Result<(), WalError> {
     let metadata = metadata.encode();
-    let (hard_state, after) = (recovered.hard_state, recovered.range.last);
+    let hard_state = recovered.hard_state;
+    let after = recovered.range.last;
     let batch = Batch { hard_state, metadata: Some(metadata.clone()), after, entries: &[] };
     wal.append_as(BatchPriority::Essential, &batch)?;
     recovered.metadata = metadata;
@@ -262,11 +305,14 @@ fn reset_inflated_term<D: Disk + Clone>(
     recovered: &mut Recovered,
     applied_state: &AppliedState,
 ) -> Result<(), WalError> {
-    let (last, before) = (recovered.range.last_log_id(), recovered.hard_state.term);
+    let last = recovered.range.last_log_id();
+    let before = recovered.hard_state.term;
     if before.0 <= last.term.0.saturating_add(TERM_JUMP_MAX) {
         return Ok(());
     }
-    // It may have voted for another member in the term of the last entry.
+
+    // The new term lies above that of the last entry, in which this member may have voted for
+    // another one.
     let hard_state = HardState { term: Term(last.term.0 + 1), vote: Some(own) };
     *recovered = wal.begin_incarnation(applied_state.applied, hard_state)?;
     tracing::warn!(
@@ -294,6 +340,7 @@ pub fn own_list_entry<D: Disk>(
     let own = OwnAddresses::open(advertised, listed, record).map_err(WalError::Io)?;
     match move_alone(id, &own, wal, recovered, applied_state) {
         Ok(_) => Ok(own),
+        // A full disk must not keep the member from starting.
         Err(error @ (WalError::Full | WalError::Reserved)) => {
             tracing::warn!(%error, "cannot correct this member's addresses in the member list");
             Ok(own)
@@ -310,18 +357,34 @@ fn move_alone<D: Disk>(
     recovered: &mut Recovered,
     applied_state: &AppliedState,
 ) -> Result<bool, WalError> {
+    // With any other member, even a learner, the change must be an ordinary entry of a leader.
     let newest = &recovered.configuration;
     let is_alone = newest.voters == [own] && members_of(newest).all(|member| member == own);
-    let listed = newest.addresses.get(&own);
-    let is_due = listed.is_some_and(|listed| checksum_of(listed) == addresses.replaces());
-    if !is_alone || !is_due || recovered.recovering || !recovered.faulty.is_empty() {
+    if !is_alone {
         return Ok(false);
     }
+
+    // The advertised addresses replace one particular list. Any other list takes precedence.
+    let listed = newest.addresses.get(&own);
+    let is_replaced = listed.is_some_and(|listed| checksum_of(listed) == addresses.replaces());
+    if !is_replaced {
+        return Ok(false);
+    }
+
+    // As for a forced recovery, the log must be whole before an entry is added without a leader.
+    if recovered.recovering || !recovered.faulty.is_empty() {
+        return Ok(false);
+    }
+
+    // The only voter would win the next term's election anyway. No entry is lost, so unlike a
+    // forced recovery this begins no new history.
     let mut configuration = newest.clone();
     configuration.addresses.insert(own, addresses.advertised().to_vec());
     let decisions = vec![Decision::Configuration(configuration)];
-    let next = (Term(recovered.hard_state.term.0 + 1), BatchPriority::Ordinary);
-    append_without_election(next, wal, recovered, applied_state.time_ms, decisions).map(|()| true)
+    let term = Term(recovered.hard_state.term.0 + 1);
+    let time_ms = applied_state.time_ms;
+    append_without_election(term, BatchPriority::Ordinary, wal, recovered, time_ms, decisions)?;
+    Ok(true)
 }
 
 #[cfg(test)]

@@ -31,26 +31,33 @@ pub(super) fn force_hosted<D: Disk>(
     time_ms: u64,
     command: Option<Vec<u8>>,
 ) -> Result<Result<(), String>, WalError> {
-    let metadata = match check(recovered, applied) {
+    let metadata = match check_fit_to_continue(recovered, applied) {
         Ok(metadata) => metadata,
         Err(reason) => return Ok(Err(reason)),
     };
-    let (group, own) = (recovered.identity.group, NodeId(recovered.identity.member));
+    let group = recovered.identity.group;
+    let own = NodeId(recovered.identity.member);
+
+    // If the forced configuration is in force already, this is a repetition, and appends nothing.
     let alone = Configuration { forced: true, ..Configuration::of_voters([own]) };
     if recovered.configuration != alone {
         let command = command.map(Decision::Command);
         let decisions = command.into_iter().chain([Decision::Configuration(alone)]).collect();
         begin_history(wal, recovered, time_ms, decisions)?;
     }
-    // The marks go after the forced entry, or a crash in between would let the member vote among
-    // its old peers.
+
+    // Two marks keep a member from voting: that it recovers lost entries, and that its disk was
+    // rolled back. The only voter must be rid of both. They are cleared only after the forced
+    // entry, or a crash in between would let the member vote among its old peers.
     if recovered.recovering || metadata.is_rolled_back {
         wal.end_recovering_of(group)?;
-        (recovered.recovering, recovered.recovered_at) = (false, recovered.range.last);
+        recovered.recovering = false;
+        recovered.recovered_at = recovered.range.last;
     }
     if metadata.is_rolled_back {
         recovered.metadata = MemberMetadata { is_rolled_back: false, ..metadata }.encode();
-        let (hard_state, after) = (recovered.hard_state, recovered.range.last);
+        let hard_state = recovered.hard_state;
+        let after = recovered.range.last;
         let metadata = Some(recovered.metadata.clone());
         let batch = Batch { hard_state, metadata, after, entries: &[] };
         wal.append_changes(&[Change::Append { group, reset: None, batch }])?;
@@ -58,8 +65,9 @@ pub(super) fn force_hosted<D: Disk>(
     Ok(Ok(()))
 }
 
-/// The member's metadata, if it can continue alone.
-fn check(recovered: &Recovered, applied: Index) -> Result<MemberMetadata, String> {
+/// The member's metadata, if it can continue alone. No other member is left to replace a wrong
+/// state, or to supply entries that are corrupted or missing.
+fn check_fit_to_continue(recovered: &Recovered, applied: Index) -> Result<MemberMetadata, String> {
     let metadata =
         MemberMetadata::decode(&recovered.metadata).map_err(|error| error.to_string())?;
     let reason = if metadata.quarantine.is_some() {
@@ -102,23 +110,34 @@ pub(crate) fn begin_history<D: Disk>(
     applied_time_ms: u64,
     decisions: Vec<Decision>,
 ) -> Result<(), WalError> {
-    let first = (recovered.hard_state.term.next_history(), BatchPriority::Essential);
-    append_without_election(first, wal, recovered, applied_time_ms, decisions)
+    let term = recovered.hard_state.term.next_history();
+    append_without_election(
+        term,
+        BatchPriority::Essential,
+        wal,
+        recovered,
+        applied_time_ms,
+        decisions,
+    )
 }
 
 /// Appends entries before the member runs, in a `term` that no other member has had. They form one
 /// batch, so that a crash leaves all of them or none. `applied_time_ms` is the cluster time of the
 /// last applied entry.
 pub(crate) fn append_without_election<D: Disk>(
-    (term, priority): (Term, BatchPriority),
+    term: Term,
+    priority: BatchPriority,
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied_time_ms: u64,
     decisions: Vec<Decision>,
 ) -> Result<(), WalError> {
-    let (own, last) = (NodeId(recovered.identity.member), recovered.range.last_log_id());
-    let time_ms = last_time_ms(wal, recovered)?.max(applied_time_ms);
+    let own = NodeId(recovered.identity.member);
     let group = recovered.identity.group;
+    let last = recovered.range.last_log_id();
+
+    // The entries take the latest cluster time that is known, so that the time does not go back.
+    let time_ms = last_time_ms(wal, recovered)?.max(applied_time_ms);
     let entry = |(decision, index): (&Decision, u64)| {
         let (kind, version, payload) = decision.encode();
         let mut buffer = EntryBuilder::buffer(payload.len());
@@ -127,6 +146,9 @@ pub(crate) fn append_without_election<D: Disk>(
         builder.stamp(LogId { index: Index(index), term }, time_ms)
     };
     let entries: Vec<_> = decisions.iter().zip(last.index.0 + 1..).map(entry).collect();
+
+    // The member records a vote for itself, as if it had won the term. The log's identity is that
+    // of the root group, and a hosted group writes to the same log through a change.
     let hard_state = HardState { term, vote: Some(own) };
     let batch = Batch { hard_state, metadata: None, after: last.index, entries: &entries };
     if group == wal.identity().group {
@@ -134,6 +156,8 @@ pub(crate) fn append_without_election<D: Disk>(
     } else {
         wal.append_changes(&[Change::Append { group, reset: None, batch }])?;
     }
+
+    // The member starts from `recovered`, which must match what the log now holds.
     recovered.hard_state = hard_state;
     for decision in decisions {
         recovered.range.push(term);
