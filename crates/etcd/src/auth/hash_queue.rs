@@ -101,17 +101,26 @@ impl HashQueue {
                 state.free -= 1;
                 return Ok(HashPermit(Some(Arc::clone(self))));
             }
+
+            // A request whose client has gone stays in the queue until its turn. In a full queue,
+            // such requests make room first, and only then does a live one lose its place.
             let path = self.path(&state, remote, user);
             if state.waiting.len >= WAITING_MAX {
                 state.waiting.drop_closed();
             }
-            if state.waiting.len >= WAITING_MAX && !state.waiting.evict_for(&path) {
-                return Err(Full);
+            if state.waiting.len >= WAITING_MAX {
+                let has_room = state.waiting.evict_for(&path);
+                if !has_room {
+                    return Err(Full);
+                }
             }
+
             let (waiter, granted) = oneshot::channel();
             state.waiting.push(&path, waiter);
             granted
         };
+
+        // An eviction drops the sender, which ends this wait with an error.
         granted.await.map_err(|_| Full)
     }
 
@@ -177,43 +186,60 @@ impl Group {
 
     /// Takes the next request, and moves its groups to the end of their queues.
     fn pop(&mut self) -> Option<Waiter> {
-        let popped = self.waiters.pop_front().or_else(|| {
-            let (key, mut group) = self.groups.pop_front()?;
-            let popped = group.pop();
-            if group.len > 0 {
-                self.groups.push_back((key, group));
-            }
-            popped
-        });
-        self.len -= usize::from(popped.is_some());
-        popped
+        // An innermost group has only waiters, and any other has only subgroups.
+        if let Some(waiter) = self.waiters.pop_front() {
+            self.len -= 1;
+            return Some(waiter);
+        }
+
+        let (key, mut group) = self.groups.pop_front()?;
+        let waiter = group.pop();
+        if group.len > 0 {
+            self.groups.push_back((key, group));
+        }
+        if waiter.is_some() {
+            self.len -= 1;
+        }
+        waiter
     }
 
     /// Removes the newest request of the largest group, if the group at `path` stays smaller even
     /// with a new request (invariant 3). Returns whether it did.
     fn evict_for(&mut self, path: &[u64]) -> bool {
+        // At the end of the path, a request could only replace one of its own connection.
         let Some((key, rest)) = path.split_first() else { return false };
         let own = self.groups.iter().find(|(other, _)| other == key);
-        let own = own.map_or(0, |(_, group)| group.len);
+        let own_len = own.map_or(0, |(_, group)| group.len);
+
+        // Among equally large groups, the request's own counts as the largest.
         let largest = self.groups.iter_mut().max_by_key(|(other, group)| (group.len, other == key));
-        let Some((other, largest)) = largest else { return false };
-        let has_room = if other == key {
+        let Some((largest_key, largest)) = largest else { return false };
+        let has_room = if largest_key == key {
+            // The next level decides. For example, a user may still replace a request of another
+            // user who floods the queue from the same address.
             largest.evict_for(rest)
-        } else if own + 1 < largest.len {
+        } else if own_len + 1 < largest.len {
             largest.drop_newest();
             true
         } else {
+            // The two groups would only swap their sizes, which is no fairer.
             false
         };
-        self.len -= usize::from(has_room);
+
+        if has_room {
+            self.len -= 1;
+        }
         has_room
     }
 
+    /// Removes the newest request of the subgroup that is the largest at each level.
     fn drop_newest(&mut self) {
         self.len -= 1;
-        if self.waiters.pop_back().is_some() {
+        let dropped = self.waiters.pop_back();
+        if dropped.is_some() {
             return;
         }
+
         let largest = (0..self.groups.len()).max_by_key(|at| self.groups[*at].1.len);
         let largest = largest.expect("a group that has requests waiting has them somewhere");
         self.groups[largest].1.drop_newest();
