@@ -1,4 +1,7 @@
 //! Determines the contents of a log after a crash, without changing any file.
+//!
+//! This module chooses the files, and describes the result. [`Reader`] reads their batches, and
+//! tells a torn write from corruption.
 
 use std::collections::BTreeSet;
 
@@ -267,8 +270,8 @@ pub(crate) fn survey_files<D: Disk>(
     leftovers.extend(numbers.range(..first).map(|number| segment_name(*number)));
     let highest_spare = names.iter().filter_map(|name| spare_number(name)).max().unwrap_or(0);
 
-    // A crash may have left the newest segment without a batch, and then it does not count either.
-    // Read the batches of all others in order.
+    // A crash may have left the newest segment with its first batch absent or torn, and then that
+    // segment does not count either. Read the batches of all others in order.
     let mut reader = Reader::begin(probes, progress)?;
     reader.drop_unstarted_segment(disk, &mut leftovers)?;
     reader.walk(disk)?;

@@ -2,6 +2,10 @@
 //!
 //! A renewal needs a quorum, so it is also the test of the member in use. If it fails, the agent
 //! searches for another member, and its forwarded requests follow.
+//!
+//! The catalog is updated by *units*: a service instance with all its checks, or one check of the
+//! node. Each renewal returns the digests of the catalog's units, and the agent sends those units
+//! that differ from its own registry.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -114,7 +118,9 @@ impl<R: Runtime> Agent<R> {
             }
             self.has_tried.notify_one();
 
-            // If even a member that the search has chosen is slow, all are, and get more time.
+            // If even a member that the search has chosen is slow, all are, and get more time. So
+            // does a member that answers slowly. A timeout at the member in use extends nothing, so
+            // that the agent leaves a dead member quickly.
             let elapsed = self.runtime.now().saturating_sub(began);
             let is_slow = elapsed >= interval && (has_searched || result.is_ok());
             timeout = if is_slow { 2 * interval } else { interval };
@@ -165,7 +171,8 @@ impl<R: Runtime> Agent<R> {
                     tracing::info!(member = %member.url, address = %member.socket, "using this member");
                 }
             }
-            // Another member is tried only as a last resort, because all requests would move along.
+            // Another member is tried only as a last resort, because the agent's forwarded requests
+            // would all move there too.
             Err(Failure::Limited(_)) if !is_cut_off => {}
             Err(_) => {
                 state.members.leave(&member);
@@ -196,7 +203,8 @@ impl<R: Runtime> Agent<R> {
                 state.status = NodeStatus::Failed;
             }
 
-            // Disabling authentication later must not fail all nodes.
+            // With this flag, a cluster without authentication refuses the renewal. The agent sets
+            // it only until it has joined, or disabling authentication later would fail all nodes.
             let needs_authentication = state.needs_authentication && !has_joined;
             let renewal =
                 Renewal { sender: state.registry.sender.clone(), revives, needs_authentication };
@@ -265,6 +273,8 @@ impl<R: Runtime> Agent<R> {
         }
         state.is_token_refused = grace_seconds.is_some();
 
+        // The lease had ended before this renewal, so statuses from before the agent's start are
+        // too old to be trusted.
         if !was_alive {
             self.distrust_restored(state);
         }

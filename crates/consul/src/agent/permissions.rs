@@ -11,6 +11,9 @@
 //! 900 s   A renewal succeeds again. The right is too old, so the next request asks a member.
 //! ```
 //!
+//! A *renewal* is that of the node's lease, and needs a quorum. The times are those for the default
+//! `agent_ttl` of 20 s.
+//!
 //! With a quorum, a revoked token so loses its rights within a minute. Remembered rights serve only
 //! reads and heartbeats. Every other change asks a member.
 
@@ -174,7 +177,8 @@ impl<R: Runtime> Agent<R> {
         remembered.used_at = self.runtime.now();
         let Confirmed { rights, at } = *remembered.scopes.get(scope)?;
 
-        // Rights age only up to the last renewal, so before the first one they all count.
+        // Rights age only up to the last renewal that a member has answered, so that they outlast a
+        // loss of the quorum. Before the first such renewal they all count.
         let Some(contact_at) = state.contact_at else { return Some(rights) };
 
         // That renewal has ended the rights with which the agent has started.
@@ -221,6 +225,8 @@ impl<R: Runtime> Agent<R> {
         if !self.state().has_authentication() {
             return Ok(());
         }
+        // The member refuses this query unless the token may write all scopes, so the rights in its
+        // answer need no check.
         self.confirm(token, PermissionQuery { scopes, is_for_write: true }).await.map(drop)
     }
 
@@ -261,8 +267,8 @@ impl<R: Runtime> Agent<R> {
             let answer = self.ask(token, &query).await;
 
             let permissions = &mut self.state().permissions;
-            // A refused write must not erase what the same token may read. Any other refusal says
-            // that the token is unknown.
+            // A refused write must not erase what the same token may read. A refused query about
+            // reads says that the token is unknown.
             let is_refused =
                 answer.as_ref().is_err_and(|error| error.status() == StatusCode::FORBIDDEN);
             if is_refused && !is_for_write {

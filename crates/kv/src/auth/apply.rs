@@ -1,4 +1,7 @@
 //! Executes auth commands with etcd's checks, in etcd's order.
+//!
+//! The order decides which error a client sees. A command changes nothing here: its result is the
+//! *rows*, the stored users, roles and settings, that the caller must write.
 
 use bytes::Bytes;
 
@@ -46,6 +49,7 @@ impl Auth {
     /// all earlier tokens.
     fn enable(&self, key: TokenKey) -> AuthRows {
         let settings = self.settings;
+        // An imported state may be enabled and yet have no key, which this command then adds.
         if settings.enabled && settings.key.is_some() {
             return Ok(Vec::new());
         }
@@ -70,6 +74,7 @@ impl Auth {
             return Err(KvError::NoSpace);
         }
         let password = if no_password { PasswordHash::default() } else { password };
+        // Tokens of an earlier user with this name are of another generation, and stay invalid.
         let generation = self.next_revision();
         let user = User { password, no_password, generation, ..User::default() };
         self.with_next_revision(AuthRow::User(name, user))
@@ -150,8 +155,11 @@ impl Auth {
         Ok(rows)
     }
 
-    /// Grants a permission, replacing the role's permission for the same range. etcd compares only
-    /// the first range with the same key, so there a second one may keep what was to be replaced.
+    /// Grants a permission. If the role has one for the same range, its kind is replaced, so
+    /// granting read takes write away.
+    ///
+    /// This differs from etcd, which compares only the first range that begins with the same key.
+    /// etcd may thus add a duplicate, and leave the old permission in force.
     fn role_grant_permission(&self, role: String, permission: Permission) -> AuthRows {
         let Permission { key, range_end, .. } = &permission;
         let holds_none = matches!(Interval::new(key, range_end), Interval::Empty);
@@ -165,8 +173,11 @@ impl Auth {
         if let Some(present) = permissions.iter_mut().find(same) {
             present.kind = permission.kind;
         } else if permissions.len() >= ROLE_PERMISSIONS_MAX {
+            // The limit bounds the cost of applying a change, which merges the role's ranges again
+            // for each of its users. The check of a request never walks this list.
             return Err(KvError::NoSpace);
         } else {
+            // The list stays ordered by key, as etcd lists it.
             let at = permissions.partition_point(|other| other.key <= *key);
             permissions.insert(at, permission);
         }
@@ -200,7 +211,8 @@ impl Auth {
     }
 }
 
-/// The settings at the next auth revision (auth invariant 1).
+/// The settings at the next auth revision, which every change of a user or a role must write (auth
+/// invariant 1).
 fn at_next_revision(settings: Settings) -> AuthRow {
     AuthRow::Settings(Settings { revision: settings.revision + 1, ..settings })
 }

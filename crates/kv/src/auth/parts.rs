@@ -33,10 +33,14 @@ impl Auth {
         if roles.values().any(|role| role.permissions.len() > ROLE_PERMISSIONS_MAX) {
             return Err("a role has too many permissions");
         }
+
+        // Without `root`, nobody could manage users or disable authentication again.
         let has_root = users.get(ROOT_USER).is_some_and(User::is_root);
         if enabled && !has_root {
             return Err("authentication needs a user root with the role root"); // auth invariant 3
         }
+
+        // The other store may have no auth revision yet, whereas ours starts at 1.
         let mut auth = Auth::default();
         let revision = revision.max(auth.revision());
         auth.apply_row(&AuthRow::Settings(Settings { enabled, revision, key }));

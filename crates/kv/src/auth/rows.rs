@@ -1,5 +1,8 @@
 //! The rows of users, roles and settings (`docs/internals/store-format.md`).
 //!
+//! A *row* is a key and a value in the storage engine. Each user and each role has one, and the
+//! settings have one.
+//!
 //! Invariants:
 //! 1. A row decodes to what was encoded. Invalid bytes are rejected.
 
@@ -86,6 +89,8 @@ impl AuthRow {
 
     /// What this change adds to the running hash.
     pub(crate) fn digest(&self) -> u64 {
+        // The key's checksum fills the upper half, and the row's the lower. A deletion counts as a
+        // value that no 32-bit checksum has, so it differs from every write of that key.
         let row = self.row();
         let row = row.as_ref().map_or(u64::MAX, |row| u64::from(crc32c::crc32c(row)));
         row ^ u64::from(crc32c::crc32c(&self.row_key())) << 32
@@ -99,6 +104,7 @@ impl AuthRow {
             SETTINGS if name.is_empty() => AuthRow::Settings(Settings {
                 enabled: reader.bits(1)? != 0,
                 revision: reader.unsigned()?,
+                // A state that was imported, or never had authentication, has no key.
                 key: match reader.slice()? {
                     [] => None,
                     key => Some(TokenKey::of(key)?),
@@ -143,6 +149,7 @@ impl Auth {
         let mut auth = Auth::default();
         for (row_key, row) in rows {
             let auth_row = AuthRow::decode(row_key.as_ref(), row.as_ref())?;
+            // The auth revision starts at 1 and never falls, so a lower one shows a damaged row.
             if let AuthRow::Settings(settings) = &auth_row
                 && settings.revision < auth.settings.revision
             {

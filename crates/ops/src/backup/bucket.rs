@@ -104,6 +104,8 @@ impl Bucket for Directory {
         let path = self.0.join(name);
         let draft = self.0.join(format!("{name}#{number}"));
 
+        // The draft is synced before it gets the final name, or a crash could leave a truncated
+        // object. Its random number keeps two uploads of one name apart.
         let write = || {
             fs::DirBuilder::new().mode(0o700).recursive(true).create(path.with_file_name(""))?;
             let file = File::options().write(true).create_new(true).mode(0o600).open(&draft)?;
@@ -252,6 +254,7 @@ impl Upload<'_> {
 
 impl Write for Upload<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // A full part is sent only once more follows, so that `complete` has a last part to send.
         if self.part.len() == PART_BYTES {
             self.send_part()?;
         }

@@ -1,9 +1,11 @@
 //! Carries out a restore, and gets around damaged objects where it can.
 //!
-//! The first attempt follows the names. If an object turns out to be unusable, the restore reads
-//! the other candidates until it has found the newest chain that is intact. If that chain leads to
-//! the same state, as when it passes by a damaged full backup, the restore takes it. Otherwise the
-//! restore fails and names it: going back further is the operator's decision.
+//! A *chain* is a full backup with the incremental backups that continue it. The first attempt
+//! chooses a chain by the objects' names alone. If an object turns out to be unusable, the restore
+//! reads the other candidates until it has found the newest chain that is intact. If that chain
+//! leads to the same state, as when it passes by a damaged full backup, the restore takes it.
+//! Otherwise the restore fails, and its error says where that chain ends: going back further is the
+//! operator's decision.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,7 +39,8 @@ pub fn restore<T>(
 
 /// Restores `target` with `attempt`, by another chain if the first one is damaged. Returns the plan
 /// that has worked. If there is none, or the target has a refusal, the error names the newest state
-/// that can be restored instead.
+/// that can be restored instead. A *refusal* is a reason, known before any attempt, why the restore
+/// must fail even if the target's chain is intact.
 pub(super) fn restore_target<T>(
     repository: &Repository,
     mut target: Target,
@@ -99,6 +102,9 @@ fn leave_out_later_states(target: &mut Target) {
 
 /// Whether the backup `name` has the state of the target, or just the revision that was asked for.
 fn has_wanted_state(name: BackupName, target: &Target, moment: Moment) -> bool {
+    // Backups at the same position in a timeline have the same state. Manual backups of a cluster
+    // without a schedule all have no position, so an older one would pass for the wanted state if
+    // `None` counted as equal.
     let is_same_state = name.position.is_some() && name.position == target.last.name.position;
     is_same_state || moment == Moment::Revision(name.revision)
 }
@@ -130,6 +136,7 @@ fn with_alternative(
 fn unrestorable(cause: BackupError, newest: Option<BackupName>) -> BackupError {
     const INTRODUCTION: &str = "the newest point that can be restored instead is";
     let advice = match newest {
+        // A manual backup of a cluster without a schedule has no position in a timeline.
         Some(name) if name.position.is_none() => format!("{INTRODUCTION} {name}: name that file"),
         Some(name) => format!(
             "{INTRODUCTION} {}: name the directory, and that revision in --to or --restore-to",

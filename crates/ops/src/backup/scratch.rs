@@ -11,7 +11,7 @@ use jangada_listen::memory_limit;
 
 use crate::metrics::resident_bytes;
 
-/// The name that the file has for a moment.
+/// The name that the file has between its creation and its unlinking, which follows at once.
 const NAME: &str = "restore-test";
 
 /// After working for so long, a test rests for three times as long as it has worked. So it takes at
@@ -83,7 +83,9 @@ impl Scratch {
         self.file.read_exact_at(out, offset)
     }
 
-    /// Sleeps if the calling thread has used up its slice of work since its last rest.
+    /// Sleeps if the calling thread has used up its slice of work since its last rest. All time
+    /// since then counts as work, including what the restore does between two calls. A test runs on
+    /// a thread that may block.
     fn pace(&self) {
         let worked = self.working_since.get().elapsed();
         if worked >= WORK_SLICE {

@@ -2,9 +2,9 @@
 //!
 //! A member that was removed, or whose data is outdated, can never run again. Its server then joins
 //! as a new member, which needs an empty directory. But the old files may be the last copy of a
-//! write, so the server deletes them only if that is impossible, and otherwise sets them aside.
+//! write, so the server sets them aside, unless they certainly hold no write.
 //!
-//! Both servers and the simulator only carry these decisions out.
+//! The callers, which are the server programs and the simulator, only carry these decisions out.
 
 use jangada::Index;
 use jangada::raw::{NodeError, StartError, StopReason};
@@ -71,6 +71,8 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
     pub fn after_stop(&self, cause: &ExitCause, if_removed: IfRemoved) -> NextStep {
         // The arms that yield a reason are those in which the member can never run again.
         let reason = match cause {
+            // Another cluster claims the same servers. Only the operator knows whose data is
+            // needed, so this member neither serves nor gives up its data.
             ExitCause::Server(StopCause::SplitBrain(other_cluster)) => {
                 return NextStep::StandBy(other_cluster.clone());
             }
@@ -82,6 +84,8 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
                 tracing::warn!("no leader has reached this new member; starting over");
                 return NextStep::Discard;
             }
+            // This member is a learner of a new cluster whose only voter has lost its data. Its log
+            // may have entries, but `watch_bootstrap` has established that no client was served.
             ExitCause::Server(StopCause::Abandoned) => {
                 tracing::warn!("{cause}; starting over");
                 return NextStep::Discard;
@@ -91,6 +95,8 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
                 NodeError::Ended(StopReason::Removed(_) | StopReason::Wiped { .. })
                 | NodeError::Start(StartError::Removed(_)),
             ) => "this member has been removed".to_owned(),
+            // Any other error, such as a failed disk, does not show that the member is lost to its
+            // cluster, so the member keeps its data and its identity.
             ExitCause::Node(_) => return NextStep::Exit,
         };
 
@@ -121,7 +127,8 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
         StopCause::Unreached
     }
 
-    /// Whether the log of this server's last member may have entries.
+    /// Whether the log of this server's last member may have entries. The handler keeps answering
+    /// with that member's last history after the member has stopped.
     fn has_entries(&self) -> bool {
         match self.handler.own_response() {
             Some(VisitResponse { occupant: Occupant::Member(history), .. }) => history.last > 0,

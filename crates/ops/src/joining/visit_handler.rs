@@ -31,7 +31,8 @@ use crate::runtime::Runtime;
 /// second, or within their timeout.
 const CONTACT_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The most visitors that are remembered.
+/// The most visitors that are remembered. This and the limit on names only bound the memory. The
+/// transport has authenticated each visitor, if the server has a secret or TLS.
 const VISITORS_MAX: usize = 16;
 
 /// The longest name of a visitor: that of a host in DNS.
@@ -140,7 +141,7 @@ struct Request {
     admission: Option<Admission>,
 }
 
-/// The response has the reason if the visitor has reached another newcomer than it has meant.
+/// The error says that the server is busy, or is not the newcomer that the visitor has meant.
 type Response = Result<VisitResponse, String>;
 
 pub(super) fn decode_response(bytes: &[u8]) -> Response {
@@ -163,12 +164,14 @@ struct State {
     role: Role,
     /// The accepted admission, until the server has taken it.
     admission: Option<Admission>,
-    /// The peer URLs of each voter in the last admission.
+    /// The peer URLs of each voter in the last admission. A learner whose log is still empty needs
+    /// them to notice that all voters have lost their data, and so that the bootstrap has failed.
     admitting_voters: Vec<Vec<String>>,
     /// The members that have visited, by name, each with the time of its last visit.
     visitors: BTreeMap<String, (Duration, History)>,
-    /// The members that this one lags behind without a leader, by their declared servers, each with
-    /// the time at which it was last found there.
+    /// The IDs of members that visits have found, by server, each with the time of the last visit.
+    /// The transport accepts them although the log may not list them, because a member that has
+    /// missed the replacement of all its peers could otherwise never catch up.
     vouched: BTreeMap<Declared, (Duration, u64)>,
     /// Why the server runs no member.
     reason: String,
@@ -375,6 +378,7 @@ impl VisitHandler {
         let mut state = self.state();
         state.note_visitor(from, (self.now)());
 
+        // Only a newcomer takes an admission, so that no server gets a second identity.
         let Role::Newcomer { ticket, .. } = state.role else { return Ok(()) };
 
         // A leader that finds a newcomer removes the member of the server `to`. So a newcomer
@@ -382,6 +386,8 @@ impl VisitHandler {
         if to.name != self.name {
             return Err(format!("the server without data at its address is {}", self.name));
         }
+        // Nor may it answer at an address that is not its own. Some kinds of server do not know at
+        // which address the others reach them, and can compare only the name.
         let own = state.declaration.named(&self.name);
         let is_declared_there = own.is_some_and(|own| own.has_one_of(&to.peer_urls));
         if self.policy.knows_own_address && !is_declared_there {
@@ -407,7 +413,9 @@ impl State {
         let Some(VisitResponse { name, occupant: Occupant::Member(history), .. }) = visitor else {
             return;
         };
-        // A member without entries may be left over from a bootstrap that has failed.
+        // A remembered visitor shows that a cluster exists, and so keeps the newcomers from
+        // bootstrapping another. But a member without entries may be left over from a bootstrap
+        // that has failed.
         if history.last == 0 {
             return;
         }
@@ -421,6 +429,7 @@ impl State {
     /// not started yet, so that it accepts no second admission.
     fn accept(&mut self, admission: Admission) {
         let MemberList { cluster, member, .. } = admission.members;
+        // Decoding rejects an admission that names no member, so the default is never used.
         let member = member.map_or(0, |member| member.0);
         let history = History { cluster, member, ..History::default() };
         self.role = Role::Member(Box::new(move || history.clone()));

@@ -29,7 +29,7 @@ pub(crate) struct Authentication {
     pub(crate) sasl_passwords: Option<BTreeMap<String, String>>,
     /// Whether a client stays connected after SASL has failed.
     pub(crate) allows_failed_sasl: bool,
-    /// A connection needs an identity of one of these schemes, if there are any.
+    /// A connection needs an identity of one of these schemes. If the list is empty, it needs none.
     pub(crate) required_schemes: Vec<String>,
 }
 
@@ -96,10 +96,11 @@ impl Authentication {
                 if self.is_super_digest(&id) {
                     identities.add(SUPER, "");
                 }
+                // This fails only if the connection's identities would exceed their size limit.
                 identities.add(scheme, &id)
             }
-            // A request cannot add these identities. It succeeds if the connection has had one from
-            // its start.
+            // A request cannot add these identities. The request succeeds if the connection has had
+            // an identity of that scheme from its start.
             ("ip" | "x509", _) => identities.caller(Rules::default()).has(scheme),
             _ => false,
         };
@@ -114,13 +115,17 @@ impl Authentication {
     }
 
     /// Processes a client's next SASL token, and returns the body of the reply. A successful
-    /// exchange adds the user to the connection's identities.
+    /// exchange adds the user to the connection's identities. The mechanism is DIGEST-MD5, in which
+    /// the server's last token proves that it knows the password too. After an error, the caller
+    /// closes the connection.
     pub(super) fn continue_sasl(
         &self,
         connection: &mut Connection,
         token: &[u8],
     ) -> Result<Vec<u8>, Code> {
         let is_required = self.required_schemes.iter().any(|scheme| scheme == "sasl");
+        // The random bytes were drawn with the connection. The other half is for the password of
+        // its session.
         let nonce = &connection.client.entropy[1];
         let progress = self
             .sasl_passwords
@@ -136,6 +141,7 @@ impl Authentication {
                 }
                 Some(proof)
             }
+            // A failure is never tolerated while SASL is among the required schemes.
             Some(Progress::Failed) if is_required => return Err(Code::AuthenticationRequired),
             Some(Progress::Failed) if !self.allows_failed_sasl => return Err(Code::AuthFailed),
             // The failure is tolerated, or this server has no SASL. A Java client that gets no

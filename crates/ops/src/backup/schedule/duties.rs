@@ -4,6 +4,10 @@
 //! leader takes a duty away from a member that it has lost. The leader also has the first claim to
 //! be the writer, because it is the one member that is sure to have the newest state.
 //!
+//! The holders are recorded in the *lineage*, the replicated record of the cluster's backups. A
+//! *chain* is a full backup with the incremental backups that continue it, and a member *knows* the
+//! chain if it finds that full backup and has its key. A *survey* is a listing of the directory.
+//!
 //! Safety does not depend on there being one writer: a former writer's late upload holds a
 //! committed state, and the lineage refuses to record it.
 
@@ -119,12 +123,14 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         Ok(())
     }
 
-    /// Makes the changes to the holders of both duties that are up to this member.
+    /// Makes the changes to the holders of both duties that are up to this member. The caller
+    /// commits the result by compare-and-swap, and calls this again until it changes nothing.
     fn assign(&self, lineage: &mut Lineage) {
         let own = Holder { member: self.member.member_id(), term: self.member.term() };
 
         // A member that is down cannot resign. So the leader frees the duties of members to which
-        // it has no connection, and all that were claimed in an earlier term.
+        // it has no connection. It also frees all that were claimed in an earlier term, which gives
+        // each new leader its first claim.
         if self.member.is_leader() {
             let is_lost =
                 |holder: Holder| holder.term < own.term || !self.member.is_connected(holder.member);
@@ -142,6 +148,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         }
         if lineage.writer.is_none() && self.may_become_writer(lineage) {
             lineage.writer = Some(own);
+            // A member that claims without knowing the chain has let the others go first, so it
+            // need not resign for that. The flag is only in memory, and a restart clears it.
             self.may_begin_chain.set(!self.knows_chain(lineage));
         }
 
@@ -199,7 +207,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
 
     /// Whether this member may be the verifier, or claim that duty.
     fn may_verify(&self, lineage: &Lineage) -> bool {
-        // A writer would find its own backups with its own key, whatever the others can.
+        // A writer would find its own backups with its own key, which does not show that any other
+        // member could restore them.
         if self.holds(lineage.writer) && !self.member.is_alone() {
             return false;
         }
