@@ -55,11 +55,11 @@ pub use recovery::LostKeys;
 pub use role::AccessRole;
 #[cfg(feature = "tls")]
 pub use {
-    jangada_tls::{KeyPair, PeerSecurity, TlsError},
+    jangada_tls::{KeyPair, TlsError},
     tls::ClientTls,
 };
 
-/// **Unstable:** the parts of a host that use no clock, thread or socket, for the simulator.
+/// **Unstable.** The parts of a host that use no clock, thread or socket, for the simulator.
 ///
 /// Applications need none of them, and they may change with each release.
 pub mod driver {

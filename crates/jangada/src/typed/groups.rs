@@ -230,7 +230,8 @@ impl<S: Replicated> Groups<S> {
 
     /// As [`Groups::force_single_member`], for a program that has examined the group's members on
     /// all remaining hosts. The group applies `first` before any new command and any linearizable
-    /// read, even if the host crashes meanwhile. The reply is dropped.
+    /// read, even if the host crashes meanwhile. The reply is dropped. If this member has been
+    /// forced already, and is still the only voter, the call counts as a retry and applies nothing.
     ///
     /// A forced group may be back at a state from before a split, and claim keys that another group
     /// serves. With `first`, you can keep it from serving until you have checked that.

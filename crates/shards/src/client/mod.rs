@@ -52,7 +52,7 @@ impl<S: Shard> Client<S> {
         Client::on(Arc::new(Network::new(None, None)), addresses)
     }
 
-    /// Unstable, like all of [`driver`](crate::driver): a client on a simulated clock and network.
+    /// **Unstable.** A client on the simulated clock and network of a [`driver`](crate::driver).
     pub fn on(
         runtime: Arc<dyn Runtime>,
         addresses: impl IntoIterator<Item = impl Into<String>>,
