@@ -11,6 +11,9 @@ use jangada_wal::OpenError;
 
 use super::error::NodeError as Detail;
 use super::restore::RestoreError;
+use crate::identity::forced::ForceError;
+use crate::identity::record::OwnStateError;
+use crate::machine::saved::SavedError;
 use crate::member::{StartError, StopReason};
 
 /// Why a node cannot start, or cannot go on.
@@ -27,7 +30,8 @@ pub struct NodeError(Arc<Detail>);
 pub enum NodeErrorKind {
     /// The settings are invalid, or a host with groups was started without them. Correct the call.
     Config,
-    /// Another node or process holds the directory or the address. Retry once it has stopped.
+    /// Another node or process holds the directory or the address, or a member that a forced
+    /// recovery would give up may still run. Retry once it has stopped.
     InUse,
     /// The operating system or your [log store](crate::backend::LogStore) has failed, for example
     /// because a disk is full. Retry once the cause is gone.
@@ -66,12 +70,12 @@ impl NodeError {
                 NodeErrorKind::Io
             }
             Detail::Storage(_) | Detail::Panicked(_) => NodeErrorKind::StateMachine,
-            Detail::OwnState { .. }
-            | Detail::Foreign { .. }
-            | Detail::ForeignState { .. }
-            | Detail::ForeignGroups { .. }
-            | Detail::Saved(_)
-            | Detail::Force(_) => NodeErrorKind::Data,
+            Detail::Foreign { .. } | Detail::ForeignState { .. } | Detail::ForeignGroups { .. } => {
+                NodeErrorKind::Data
+            }
+            Detail::OwnState { error, .. } => kind_of_own_state(error),
+            Detail::Saved(error) => kind_of_saved(error),
+            Detail::Force(error) => kind_of_forced_recovery(error),
             Detail::Log { error, .. } | Detail::Groups { error, .. } => kind_of_open(error),
             Detail::Start(error) => kind_of_start(error),
             Detail::Restore(error) => kind_of_restore(error),
@@ -93,6 +97,35 @@ fn kind_of_open(error: &OpenError) -> NodeErrorKind {
         OpenError::Full | OpenError::Io(_) => NodeErrorKind::Io,
         OpenError::Format { .. } | OpenError::UnknownEntry { .. } => NodeErrorKind::Version,
         _ => NodeErrorKind::Data,
+    }
+}
+
+fn kind_of_own_state(error: &OwnStateError) -> NodeErrorKind {
+    match error {
+        OwnStateError::Io(_) => NodeErrorKind::Io,
+        OwnStateError::Version(_) => NodeErrorKind::Version,
+        OwnStateError::Missing | OwnStateError::Damaged => NodeErrorKind::Data,
+    }
+}
+
+fn kind_of_saved(error: &SavedError) -> NodeErrorKind {
+    match error {
+        SavedError::Io(_) => NodeErrorKind::Io,
+        SavedError::Version { .. } => NodeErrorKind::Version,
+        SavedError::Corrupted { .. } => NodeErrorKind::Data,
+    }
+}
+
+fn kind_of_forced_recovery(error: &ForceError) -> NodeErrorKind {
+    match error {
+        ForceError::OthersRun { .. } | ForceError::OtherIsSilent { .. } => NodeErrorKind::InUse,
+        ForceError::Removed => NodeErrorKind::Removed,
+        ForceError::Log(_) => NodeErrorKind::Io,
+        ForceError::NoLog
+        | ForceError::Corrupted { .. }
+        | ForceError::MachineBehind { .. }
+        | ForceError::Quarantined
+        | ForceError::Metadata(_) => NodeErrorKind::Data,
     }
 }
 
@@ -126,5 +159,18 @@ fn kind_of_stop(reason: &StopReason) -> NodeErrorKind {
         StopReason::Wiped { .. }
         | StopReason::ClonedDirectory { .. }
         | StopReason::EntriesLost { .. } => NodeErrorKind::Data,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_damage_counts_as_lost_data() {
+        let kind = |error| NodeError::new(Detail::OwnState { directory: "d".into(), error }).kind();
+        assert_eq!(kind(OwnStateError::Damaged), NodeErrorKind::Data);
+        assert_eq!(kind(OwnStateError::Version(9)), NodeErrorKind::Version);
+        assert_eq!(kind(OwnStateError::Io(io::ErrorKind::StorageFull.into())), NodeErrorKind::Io);
     }
 }

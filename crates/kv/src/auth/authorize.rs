@@ -127,7 +127,7 @@ impl AccessControl<'_> {
             Command::Lease(LeaseCommand::Revoke { id }) => {
                 self.permit(caller, Access::LeaseWrite(*id))
             }
-            // No request of a client leads to these.
+            // Only the leader's lessor proposes these.
             Command::Lease(LeaseCommand::Expire { .. } | LeaseCommand::Checkpoint { .. }) => Ok(()),
             Command::Compact { .. } | Command::BumpRevision { .. } | Command::Alarm { .. } => {
                 match auth_info {

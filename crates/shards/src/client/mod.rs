@@ -138,6 +138,10 @@ impl<S: Shard> Client<S> {
     ///
     /// `to` is usually a `tokio::fs::File`, which the call flushes but does not sync. After an
     /// error, the output is useless, and a restore refuses it.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, a write to `to` may still be in flight. Write the next attempt to
+    /// a new file.
     pub async fn backup(
         &self,
         shard: &str,
