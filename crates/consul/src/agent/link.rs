@@ -417,7 +417,7 @@ impl State {
     }
 }
 
-/// Returns a request to an endpoint for agents. A token that no header can hold is left out.
+/// Returns a request to an endpoint for agents.
 pub(super) fn request(endpoint: &str, body: Vec<u8>, token: Option<&str>) -> Request<Bytes> {
     let mut request = Request::put(format!("/v1/jangada/{endpoint}"))
         .body(body.into())

@@ -7,7 +7,7 @@
 use std::io;
 use std::sync::Arc;
 
-use jangada_wal::OpenError;
+use jangada_wal::{OpenError, WalError};
 
 use super::error::NodeError as Detail;
 use super::restore::RestoreError;
@@ -120,8 +120,9 @@ fn kind_of_forced_recovery(error: &ForceError) -> NodeErrorKind {
     match error {
         ForceError::OthersRun { .. } | ForceError::OtherIsSilent { .. } => NodeErrorKind::InUse,
         ForceError::Removed => NodeErrorKind::Removed,
-        ForceError::Log(_) => NodeErrorKind::Io,
-        ForceError::NoLog
+        ForceError::Log(WalError::Full | WalError::Reserved | WalError::Io(_)) => NodeErrorKind::Io,
+        ForceError::Log(_)
+        | ForceError::NoLog
         | ForceError::Corrupted { .. }
         | ForceError::MachineBehind { .. }
         | ForceError::Quarantined

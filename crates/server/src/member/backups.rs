@@ -62,8 +62,8 @@ impl Subject for StoreSubject {
     }
 
     fn restorer(&self, stored_bytes: u64) -> io::Result<Restorer> {
-        // The test merges the backups in memory. It keeps each key with its revision, as the
-        // store's index does, and sorts them anew, so it needs about twice the index's size.
+        // The merge of the backups keeps each key with its revision in memory, as the store's
+        // index does, and sorts them anew, so it needs about twice the index's size.
         let index_bytes = self.member.store().index_bytes();
         let directory = self.directory.clone();
         Scratch::check_room(&directory, stored_bytes, 2 * index_bytes)?;

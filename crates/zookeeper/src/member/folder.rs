@@ -109,7 +109,7 @@ impl Folder {
                     other.display()
                 )));
             }
-            // Whatever else is there has no member's data, and makes way for the link.
+            // No member's data can be found there. A link dangles if its target was moved here.
             _ if link.is_symlink() => fs::remove_file(&link)?,
             _ => remove(&link)?,
         }
