@@ -45,7 +45,7 @@ fn outcome(
     let arrived = Hello::decode(&mut bytes).expect("a sound hello").expect("a whole hello");
     assert_eq!(arrived, hello);
 
-    let checked = check_hello(&acceptor, &arrived, |_| known);
+    let checked = check_hello(&acceptor, &arrived, known);
     let reply = match &checked {
         Ok(peer_identity) => acceptor.welcome(peer_identity.version),
         Err(refusal) => acceptor.refuse(refusal),
@@ -124,7 +124,7 @@ fn every_rejection_names_the_member_and_the_remedy() {
         (hello(|hello| hello.newest = 2), member, &["speaks versions 3 to 2", "3 to 5", "upgrade"]),
     ];
     for (hello, known, words) in cases {
-        let refusal = check_hello(&identity(0xB), &hello, |_| known).expect_err("it is refused");
+        let refusal = check_hello(&identity(0xB), &hello, known).expect_err("it is refused");
         for word in words {
             assert!(refusal.description.contains(word), "'{word}' in: {}", refusal.description);
         }
@@ -176,7 +176,7 @@ fn fields_of_later_versions_are_skipped() {
     let hello =
         Hello { replaces: 7, ..identity(1).hello(NodeId(2), Some(5), ConnectionClass::Control) };
     let reply = identity(2).refuse(
-        &check_hello(&identity(2), &hello, |_| Known::Stranger).expect_err("a stranger is refused"),
+        &check_hello(&identity(2), &hello, Known::Stranger).expect_err("a stranger is refused"),
     );
     let mut bytes = BytesMut::from(&lengthen(&hello.encode())[..]);
     assert_eq!(Hello::decode(&mut bytes), Ok(Some(hello)));

@@ -120,16 +120,16 @@ pub enum Known {
     Member(Option<u64>),
 }
 
-/// Decides whether the acceptor `identity` accepts a dialer. `known` returns what the acceptor
-/// knows about the dialer, and is called only if the hello is meant for this member. If the hello
-/// has a key, the caller must have verified the dialer's proof.
+/// Decides whether the acceptor `identity` accepts a dialer, given what is `known` about that. If
+/// the hello has a key, the caller must have verified the dialer's proof. Of several reasons for a
+/// rejection, the first below is named, because it tells the operator most.
 ///
 /// # Errors
 /// The reason for the rejection.
 pub fn check_hello(
     identity: &Identity,
     hello: &Hello,
-    known: impl FnOnce(&Hello) -> Known,
+    known: Known,
 ) -> Result<PeerIdentity, Refusal> {
     // The hello must come from another member of this cluster, and be meant for this one.
     if hello.cluster != identity.cluster {
@@ -146,7 +146,7 @@ pub fn check_hello(
     let acceptor_has_changed =
         hello.to_incarnation.is_some_and(|expected| expected != identity.incarnation);
 
-    let expected_of_dialer = match known(hello) {
+    let expected_of_dialer = match known {
         Known::Member(incarnation) => incarnation,
         // The log does not list a guest, so only its hello can say where to dial it back.
         Known::Guest(incarnation) if !hello.addresses.is_empty() => incarnation,

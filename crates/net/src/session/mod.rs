@@ -362,7 +362,7 @@ impl Incoming {
             true => self.identity,
             false => self.identity.redacted(),
         };
-        let checked = match check_hello(&self.identity, &hello, |_| known) {
+        let checked = match check_hello(&self.identity, &hello, known) {
             Ok(peer_identity) => {
                 self.peer_identity = Some(peer_identity);
                 let reply = self.identity.welcome(peer_identity.version).encode();

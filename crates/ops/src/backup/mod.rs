@@ -128,7 +128,8 @@ impl BackupError {
     }
 
     /// An error for a backup that was fetched, and could not be used. Unless the operating system
-    /// has failed, the backup is at fault.
+    /// has failed, the backup is at fault. The difference matters because damage raises an alert
+    /// and is final, whereas a failure of this machine, such as a full disk, is tried again.
     pub fn of_content(name: impl std::fmt::Display, error: std::io::Error) -> BackupError {
         match error.raw_os_error() {
             Some(_) => error.into(),
