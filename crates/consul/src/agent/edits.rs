@@ -1,8 +1,11 @@
 //! Changes the registry for the programs on the host, and decides who may do so.
 //!
-//! With authentication, a change needs the right to write every [`Scope`] that it touches: that of
-//! its own unit, and those of the units from which it takes an ID. A member confirms that right for
-//! each change. Only a heartbeat may rely on an earlier confirmation.
+//! The registry consists of *units*: an instance of a service with its checks, or one check of the
+//! node. A unit's [`Scope`] is that service or that node.
+//!
+//! With authentication, an edit needs the right to write every scope that it touches: that of its
+//! own unit, and those of the units whose instance or check it replaces by using the same ID. A
+//! member confirms that right for each edit. Only a heartbeat may rely on an earlier confirmation.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,15 +19,16 @@ use super::{Agent, State};
 use crate::error::{Error, Result};
 use crate::state::agents::{Scope, UnitId};
 
-/// How often a change asks a member. It asks again only if the registry has changed meanwhile, so
-/// that it touches a further scope.
+/// How many answers of a member an edit may use. It asks again only if the registry has changed
+/// meanwhile, so that it touches a further scope.
 const QUESTIONS_MAX: usize = 3;
 
 impl<R: Runtime> Agent<R> {
-    /// Changes the registry. While a member serves, the catalog has the change when this returns.
+    /// Changes the registry. While a member serves the agent, this also waits a limited time for
+    /// the catalog to have the change.
     ///
-    /// `sent_token` is the program's own. The default token is not saved with a unit, because the
-    /// operator may replace it.
+    /// `sent_token` is the one in the request. The default token is not saved with a unit, because
+    /// the operator may replace it.
     pub(super) async fn edit(
         self: &Arc<Self>,
         edit: &Edit,
@@ -39,13 +43,15 @@ impl<R: Runtime> Agent<R> {
         }
 
         let Some(id) = changed else { return Ok(()) };
-        // No member serves the agent. The unit is sent after the next renewal that succeeds.
+        // The last renewal of the node's lease has not succeeded, so no member serves the agent.
+        // The unit is sent after the next one that does.
         if self.state().catalog.is_none() {
             return Ok(());
         }
 
-        // Only one change at a time queues for the catalog, so that statuses need not wait. The
-        // edit has succeeded even if this fails, because the agent keeps sending what differs.
+        // Updates of the catalog are sent one by one. Only one edit at a time queues for that, so
+        // that the statuses of checks need not wait behind many. The edit has succeeded even if
+        // this fails, because the agent keeps sending what differs.
         let publish = async {
             let _turn = self.publishing_edit.lock().await;
             self.publish(&id).await
@@ -142,7 +148,8 @@ impl<R: Runtime> Agent<R> {
     }
 }
 
-/// Fails while another agent has the node, because the change would never reach the catalog.
+/// Fails while another agent holds this node's name in the catalog, because the change would never
+/// get there.
 fn require_own_node(state: &State, edit: &Edit) -> Result<()> {
     match (&state.status, edit) {
         (NodeStatus::Refused(error), Edit::Change(_)) if error.status() == StatusCode::CONFLICT => {

@@ -3,10 +3,11 @@
 //!
 //! Invariants:
 //! 1. While authentication is enabled, a client's command carries its user, so that every member
-//!    decides alike. A command without a user is a member's own.
+//!    decides alike. A command without a user is a member's own if members propose its kind, and
+//!    otherwise counts as anonymous.
 //! 2. A read is authorised after its read index, and rejected if permissions change meanwhile. Open
 //!    streams are checked again on a change.
-//! 3. Passwords and tokens are never logged or stored.
+//! 3. Tokens and plain passwords are never logged or stored.
 //! 4. A request is authorised before the store is examined, or its error or duration would reveal
 //!    which keys exist.
 
@@ -110,7 +111,7 @@ enum Tokens {
 pub(crate) enum TokenIssueError {
     /// The password has changed, the user was deleted, or authentication was disabled.
     Changed,
-    /// The cluster has no key for tokens yet.
+    /// The cluster has no key yet with which to sign simple tokens.
     WithoutKey,
     /// This member has only the public key.
     VerifyOnly,
@@ -176,6 +177,7 @@ impl Guard {
         }
 
         let identified = self.identify_now(api, credentials);
+        // A success needs no read index, and none could save an invalid JWT.
         if identified.is_ok() || self.has_invalid_jwt(credentials) {
             return identified.map(Some);
         }
@@ -184,7 +186,9 @@ impl Guard {
         // must not reject the token, or the client would discard it.
         api.read_barrier().await?;
         if credentials.token().is_some_and(|token| self.is_expired(api, token)) {
-            // Its issuer may follow a new leader whose time is behind.
+            // Simple tokens age by the cluster time, which each member takes from the leader. The
+            // issuer may follow a new leader whose clock is behind. A fresh token then looks old
+            // here until this member has asked for the time again.
             api.renew_time().await?;
         }
 
@@ -335,7 +339,9 @@ impl Guard {
             Needs::Root => Access::Root,
         };
 
-        // A member that lags may still know a user who was deleted.
+        // A member that lags may still know a user who was deleted. That matters for a change that
+        // is not authorised again when it is applied. With `WithLeader`, the change fails anyway if
+        // there is no leader.
         let needs_read_index = match row.read_index {
             ReadIndex::OnRefusal => false,
             ReadIndex::Always => true,
@@ -372,7 +378,8 @@ impl Guard {
         is_small: bool,
     ) -> Result<(), ApiError> {
         match method.description().needs {
-            // These methods take no credentials, so only the size limits what a stranger sends.
+            // These methods have no user yet, so only the size limits what a stranger sends. A
+            // login that is too large fails like a wrong password.
             Needs::Nothing | Needs::Password if is_small => return Ok(()),
             Needs::Nothing => return Err(ApiError::RequestTooLarge),
             Needs::Password => return Err(ApiError::AuthFailed),
@@ -450,8 +457,10 @@ impl Guard {
 
     /// Adds the user to a client's command (invariant 1).
     ///
-    /// While authentication is disabled, compactions and alarms are marked as anonymous. They would
-    /// otherwise pass for a member's own if authentication is enabled before they are applied.
+    /// While authentication is disabled, compactions and alarms are marked as anonymous. Members
+    /// propose these kinds too, so they would otherwise pass for a member's own if authentication
+    /// is enabled before they are applied. A client's other commands then count as anonymous
+    /// anyway.
     pub(crate) async fn add_auth_info<B: MemberApi>(
         &self,
         api: &B,

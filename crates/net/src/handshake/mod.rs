@@ -1,8 +1,9 @@
 //! The handshake, without I/O: identities, connection class and version.
 //!
 //! The dialer sends a [`Hello`]. The acceptor sends a [`Reply`]: a welcome, or a rejection whose
-//! reason both sides can log. It may also send a rejection later, as its last bytes, after an
-//! invalid message. If both sides have keys, each proves its own before the reply (`proof.rs`).
+//! reason both sides can log. After a welcome, it may still end the connection with a rejection if
+//! it receives an invalid message. If both sides have keys, each proves its own before the reply
+//! (`proof.rs`).
 //!
 //! Invariants:
 //! 1. The first fields of hello and reply keep their positions in all later versions. Any two
@@ -100,18 +101,20 @@ impl PeerIdentity {
 pub enum Known {
     /// It is not a member of this cluster.
     Stranger,
-    /// The log does not list it, but its addition may not have arrived here yet. So it is accepted
-    /// if this member can dial it. The value is its first known incarnation, if any.
+    /// The log does not list it, but its addition may not have arrived here yet. It is accepted
+    /// because it names an address that this member has its own reason to dial, such as one in its
+    /// flags. The value is its first known incarnation, if any.
     Guest(Option<u64>),
     /// It was removed.
     Removed,
-    /// Its data directory lacks a start that has this boot count.
+    /// It runs on an older image of its data directory: another of its processes was met with this
+    /// boot count, and its own is no higher.
     OlderImage(u32),
     /// It runs on a clone of the data directory, at the same time as the original.
     ClonedDirectory {
-        /// The address from which this process dials.
+        /// The address from which the clone dials.
         here: SocketAddr,
-        /// The address at which the other process was met.
+        /// The address at which the original was met.
         other: SocketAddr,
     },
     /// It has not proven the key of the member that it claims to be.
@@ -194,7 +197,8 @@ pub fn check_hello(
     })
 }
 
-/// The dialer's decision about the reply to its `hello`.
+/// The dialer's decision about the reply to its `hello`. The result has no key, which the caller
+/// adds if the acceptor has proven one.
 ///
 /// # Errors
 /// The acceptor's rejection, or why the welcome is not accepted.
@@ -241,9 +245,10 @@ pub fn common_version(one: (u16, u16), other: (u16, u16)) -> Option<u16> {
 }
 
 impl Hello {
-    /// Whether this hello asks which member this is. It has the dialer's ID at both ends, so every
-    /// acceptor rejects it, and the rejection contains the acceptor's identity. A second process
-    /// with this member's own ID is an error, and not a probe.
+    /// Whether this hello is a *probe*, which only asks who the acceptor `identity` is. A probe has
+    /// the dialer's ID in both `from` and `to`, so every acceptor rejects it, and the rejection
+    /// contains the acceptor's member ID. A process may reach itself that way, but a second process
+    /// with the acceptor's ID is an error, and not a probe.
     #[must_use]
     pub fn is_probe_of(&self, identity: &Identity) -> bool {
         let is_copy = self.from == identity.member && self.boot_id != identity.boot_id;
@@ -290,8 +295,8 @@ impl Identity {
         }
     }
 
-    /// This identity as shown to a dialer without a proof: without incarnation, boot ID and boot
-    /// count.
+    /// This identity as shown in a rejection to a dialer that has not proven to be a known member:
+    /// without incarnation, boot ID and boot count.
     #[must_use]
     pub(crate) fn redacted(self) -> Identity {
         Identity { incarnation: 0, boot_id: 0, boots: 0, ..self }

@@ -25,8 +25,8 @@ pub const RECORD_BYTES_MAX: usize = 1024;
 /// The longest reason of a rejection in bytes.
 pub const DESCRIPTION_BYTES_MAX: usize = 512;
 
-/// The most bytes of addresses in a hello, including their lengths. Addresses that do not fit into
-/// the record are omitted.
+/// The most bytes of addresses in a hello, including their lengths. The first address that does not
+/// fit is omitted, with all after it.
 pub const HELLO_ADDRESSES_BYTES_MAX: usize = 768;
 
 /// The dialer's first record.
@@ -44,11 +44,11 @@ pub struct Hello {
     pub from: NodeId,
     /// The member that the dialer wants to reach.
     pub to: NodeId,
-    /// The incarnation of the dialer's data directory.
+    /// The incarnation of the dialer's data directory, which changes if that is lost or emptied.
     pub incarnation: u64,
-    /// The boot ID of the dialer's process.
+    /// The boot ID of the dialer's process, which changes with each start.
     pub boot_id: u64,
-    /// The expected incarnation of that member, if the dialer has met it before.
+    /// The expected incarnation of the member `to`, if the dialer has met it before.
     pub to_incarnation: Option<u64>,
     /// The highest feature level that the dialer's program supports; 0 if unknown.
     pub level: u16,
@@ -62,13 +62,15 @@ pub struct Hello {
     pub offer: Option<Offer>,
 }
 
-/// The addresses that a member advertises to its peers.
+/// The addresses that a member advertises to its peers. They differ from those in the replicated
+/// member list if it has restarted elsewhere, and the list has not been corrected yet.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Advertised {
     /// The addresses.
     pub addresses: Vec<String>,
     /// The checksum ([`checksum_of`]) of the addresses in the member list that these replace. 0 if
-    /// the member list takes precedence.
+    /// the member list takes precedence. It keeps an old announcement from undoing a later change
+    /// of the list.
     pub replaces: u32,
 }
 
@@ -201,6 +203,8 @@ impl Hello {
         let addresses = decode_addresses(encoded).ok_or(RecordError::Addresses)?;
         fields.advance(addresses_bytes);
         let replaces = fields.try_get_u32_le().map_err(|_| RecordError::Addresses)?;
+        // No flag marks the offer. A later version that appends fields to a hello without one must
+        // fill its place with zeros, which decode as `None`.
         let offer = Offer::decode(&fields);
         Ok(Some(Hello {
             oldest,
@@ -351,7 +355,8 @@ fn split_record(bytes: &mut BytesMut, bytes_min: usize) -> Result<Option<Bytes>,
 
 /// Splits one record with the magic bytes `wanted` off `bytes`, verifies it, and returns its
 /// fields; `None` when more bytes are needed. Wrong magic bytes are an error as soon as the first
-/// of them arrives.
+/// of them arrives. `bytes_min` is the size of the shortest whole record, so at least the 14 bytes
+/// of magic, length and checksum.
 pub(crate) fn split_record_of(
     wanted: [u8; 8],
     bytes: &mut BytesMut,

@@ -37,13 +37,14 @@ pub struct Lineage {
     pub(super) since_ms: u64,
     /// The state from which the cluster was restored.
     pub parent: Option<TimelinePosition>,
-    /// The timelines that this one succeeds, each with its last state at that time. `None` until a
-    /// writer has listed the directory.
+    /// The timelines that this one has ended, each with its last state at that time. A cluster that
+    /// was restored from the directory ends all that it finds there, not only that of `parent`, so
+    /// that the next restore takes this one. `None` until a writer has listed the directory.
     pub(super) ends: Option<Vec<TimelinePosition>>,
 
     /// The member that takes and prunes backups.
     pub(super) writer: Option<Holder>,
-    /// The member that reads them.
+    /// The member that reads the backups to verify them.
     pub(super) verifier: Option<Holder>,
 
     /// The URL under which the writer has stored `full`.
@@ -61,9 +62,10 @@ pub struct Lineage {
     /// The newest attempt to restore `verified`.
     pub restore_test: Option<RestoreTest>,
     /// The index of the last break in the chain, because of damage or because a new chain began
-    /// there. No state from this index on can be reached from an earlier one.
+    /// there. No state at or after this index can be reached from a state before the index.
     pub(super) broken_at: u64,
-    /// How many full backups in a row were taken because of damage.
+    /// How many full backups in a row were taken because of damage. The writer waits longer after
+    /// each.
     pub(super) repairs: u32,
 }
 
@@ -74,11 +76,13 @@ pub struct Link {
     pub name: BackupName,
     /// Its stored size.
     pub bytes: u64,
-    /// The digest of its state.
+    /// The digest of its state. A full backup within a chain shares it with the incremental backup
+    /// of the same state.
     pub digest: Digest,
 }
 
-/// The member that has a duty, and the term in which it has claimed that.
+/// The member that is the writer or the verifier, and the Raft term in which it has claimed that
+/// duty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Holder {
     pub(super) member: u64,
@@ -182,8 +186,9 @@ impl Lineage {
             return;
         }
 
-        // A new chain makes this backup the tip. If the old chain has grown during the upload, that
-        // could move the tip back.
+        // To continue a chain, the writer first extends it to the same state, so `before.tip` then
+        // has this backup's digest. A new chain makes this backup the tip. If the old chain has
+        // grown during the upload, that could move the tip back.
         let begins_chain = before.tip.as_ref().is_none_or(|tip| tip.digest != full.digest);
         if begins_chain && self.tip != before.tip {
             return;
@@ -206,7 +211,8 @@ impl Lineage {
         }
         self.verified_full = Some(full.clone());
 
-        // The incremental backups after it may have been verified already, from an older one.
+        // The incremental backups after `full` may have been verified already, as part of the chain
+        // from an older full backup.
         if self.verified.as_ref().is_none_or(|last| last.name.index() <= full.name.index()) {
             self.verified = Some(full.clone());
         }
@@ -228,7 +234,8 @@ impl Lineage {
         }
     }
 
-    /// Records that `backup` is damaged, which was not verified before.
+    /// Records that `backup` is damaged. This leaves `verified` as it is, so damage in a verified
+    /// chain needs [`Lineage::withdraw`].
     pub(super) fn reject(&mut self, backup: BackupName) {
         if self.timeline != backup.timeline() {
             return;

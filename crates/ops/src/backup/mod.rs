@@ -1,10 +1,12 @@
 //! Backups in a directory or an object store, and their schedule (`docs/adr/033-backups.md`).
 //!
-//! This module knows nothing of what a backup contains: a front writes the bytes, and restores from
-//! them. A *full backup* counts once it has a *manifest*, a small second object with its checksum.
-//! An *incremental backup* has the changes since the backup whose checksum it names. A full backup
-//! and the incremental backups that build on it form a *chain*. The backups of one history of a
-//! cluster form a *backup timeline*, so a restored cluster begins a new one.
+//! This module knows nothing of what a backup contains: a *front*, the server of a protocol such as
+//! etcd's, writes the bytes, and restores from them. A *full backup* counts once it has a
+//! *manifest*, a small second object with its checksum. An *incremental backup* has the changes
+//! since the backup whose checksum it names. A full backup and the incremental backups that build
+//! on it form a *chain*. The backups of one history of a cluster form a *backup timeline*, so a
+//! restored cluster begins a new one. A backup's *seal* is an HMAC over its name and checksum,
+//! which shows that its writer had the key.
 //!
 //! | part | responsible for |
 //! |---|---|
@@ -78,7 +80,8 @@ pub enum BackupError {
     /// An incremental backup is intact, but was taken from another state than the one before it.
     #[error("{0} does not continue the backup before it")]
     Unlinked(String),
-    /// A restore would pass over this object, which nobody with the key has written.
+    /// This object may be the backup that is wanted, but was not written with this key. To pass
+    /// over it could restore an older state unnoticed.
     #[error(
         "{0} may be a newer backup, but was not written with this key; check --backup-key-file and \
          who can write there, or move the object away"
@@ -90,7 +93,7 @@ pub enum BackupError {
          there, or add --allow-unauthenticated-backup if you trust the file"
     )]
     NotAuthentic(String),
-    /// A restore has failed, and another one may succeed.
+    /// A restore has failed, but that of another backup may succeed.
     #[error("{cause}; {advice}")]
     Unrestorable {
         /// Why it has failed.
@@ -127,9 +130,14 @@ impl BackupError {
         BackupError::Damaged { name: name.to_string(), problem: problem.into() }
     }
 
-    /// An error for a backup that was fetched, and could not be used. Unless the operating system
-    /// has failed, the backup is at fault. The difference matters because damage raises an alert
-    /// and is final, whereas a failure of this machine, such as a full disk, is tried again.
+    /// An error for a backup that was fetched, and could not be used. An `error` with a code of the
+    /// operating system, such as for a full disk, is this machine's failure. Any other is
+    /// [damage](Self::is_damage), so callers must not wrap the former, which hides its code.
+    ///
+    /// After damage, a restore looks for another chain to the same state, and never goes back
+    /// further unasked. A restore test raises the alert for damage, and calls for a new full
+    /// backup. A failure of the machine says nothing about the backup: a restore just fails, and a
+    /// restore test is repeated later.
     pub fn of_content(name: impl std::fmt::Display, error: std::io::Error) -> BackupError {
         match error.raw_os_error() {
             Some(_) => error.into(),
@@ -137,7 +145,8 @@ impl BackupError {
         }
     }
 
-    /// Whether the stored objects are at fault, so that another attempt would fail too.
+    /// Whether the stored objects are at fault, so that another attempt with them would fail too. A
+    /// missing or wrong key is no damage, because the objects may be intact.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {

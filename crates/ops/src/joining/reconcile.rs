@@ -1,5 +1,9 @@
 //! Brings the members in line with their declarations.
 //!
+//! A member's *declaration* is the list of servers in its flags or its configuration file. The
+//! leader *visits* a declared server to ask what data it has, and admits it if it is a *newcomer*,
+//! which has none.
+//!
 //! During a rolling change of the flags, the members declare different things. If the leader's
 //! declaration alone counted, a member would be added and removed again whenever leadership moved.
 //! So each member reports its declaration to the leader, which follows the majority of the voters.
@@ -38,7 +42,8 @@ const TAG_DECLARATION: u8 = 7;
 /// How often a member reports its declaration.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a report counts. It outlasts some lost ones, but not a restart with other flags.
+/// How long a report counts, unless the member's next one replaces it. It outlasts some lost ones,
+/// but a member that is down, and may return with other flags, soon stops counting.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The pause between two rounds. A round costs nothing while all declared members are connected.
@@ -114,7 +119,7 @@ impl<A: Application, R: Runtime, S: VisitTransport> Reconciler<A, R, S> {
         }
     }
 
-    /// Takes the steps that are possible now. Returns what has kept it from the others.
+    /// Takes the steps that are possible now. Returns the problems that prevent further ones.
     async fn round(&self) -> Vec<String> {
         let members = self.member.members();
         let plan = plan(&members, &self.declarations(&members));
@@ -167,7 +172,7 @@ impl<A: Application, R: Runtime, S: VisitTransport> Reconciler<A, R, S> {
 
 impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
     /// As the leader: visits `servers`, and admits those that are newcomers, with these
-    /// [`details`](Admission::details). Returns what has kept it from the others.
+    /// [`details`](Admission::details). Returns a problem for each server that it has not admitted.
     ///
     /// `members` must have been read before this call. A server that then answers as a newcomer
     /// cannot be running any of them, so its old member is safe to remove.
@@ -182,8 +187,8 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
         let occupants: Vec<_> =
             answers.into_iter().map(|answer| answer.map(|response| response.occupant)).collect();
 
-        // A leader that runs on an older image must not draw further servers into its history. The
-        // sign of that is a member which lists the leader, and yet is ahead of it.
+        // A leader that runs on an older image of its disk must not draw further servers into its
+        // history. The sign of that is a member which lists the leader, and yet is ahead of it.
         let own = history_of(leader);
         let may_be_outdated = occupants.iter().any(|occupant| {
             let Ok(Occupant::Member(other)) = occupant else { return false };
@@ -211,6 +216,7 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
 
     /// Removes the member that the newcomer's server once was, and admits it as a new learner. If
     /// the admission is lost, the next round finds that learner absent, and does the same again.
+    /// The `ticket` from the newcomer's answer ensures that no other process takes the new ID.
     async fn admit_one<A: Application, M: Runtime>(
         &self,
         leader: &LocalMember<A, M>,
@@ -243,8 +249,9 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
         Ok(())
     }
 
-    /// Shows the `problems` of a leader's round in the web UI, and logs them once every round has
-    /// had some for a while. `quiet_since` is the time of the last round that had none or logged.
+    /// Shows the `problems` of a leader's round in the web UI, and logs them if no round has been
+    /// free of problems for a while. `quiet_since` is the time of the last round that had none, or
+    /// that logged them.
     pub fn report_waits(&self, problems: &[String], quiet_since: &mut Duration) {
         self.handler.journal().set_waits(problems);
         let now = self.clock.now();
@@ -391,7 +398,8 @@ impl<'a> Target<'a> {
         if member.is_learner {
             return true;
         }
-        // A file that was cut short must not leave the data on a single disk.
+        // A declaration of so few servers may come from a configuration file that was cut short. To
+        // follow it could leave the data on a single disk.
         if self.shrinks_too_far() {
             return false;
         }
@@ -436,8 +444,8 @@ mod tests {
     }
 
     /// In `members`, `V` is a connected voter, `L` a connected learner that has caught up, and `C`
-    /// one that has not. Small letters are absent. `sizes` are what the voters declare. Returns the
-    /// servers to visit, and the members to promote and to remove.
+    /// one that has not. Small letters stand for members that are not connected. `sizes` are what
+    /// the voters declare. Returns the servers to visit, and the members to promote and to remove.
     fn check(members: &str, sizes: &[u64]) -> String {
         let member = |(id, letter): (u64, char)| Member {
             id,

@@ -2,8 +2,8 @@
 //!
 //! Raft connects a member only with those that its log lists. A server whose volume has returned
 //! from an older image, or was kept after its removal, may list none of the present members. So
-//! every member also visits the declared servers to which it is not connected, and compares
-//! histories.
+//! every member also *visits* the servers that its configuration *declares* and to which it is not
+//! connected: it asks what data they have, and compares their [`History`] with its own.
 //!
 //! A member that merely lags sees a longer history too. A read barrier tells the two apart: after
 //! one, a member has all that its cluster had committed before. If the other history is still
@@ -12,15 +12,16 @@
 //!
 //! 1. m0 is the only voter in its log, but declares three servers. So it visits m1 before it
 //!    serves.
-//! 2. m1 names two members that m0 does not know. m0 completes a barrier, and still does not.
+//! 2. m1 names two members that m0 does not know, even after a barrier.
 //! 3. m1's history has voters on three declared servers, and m0's on one. It also knows m0. So m0
 //!    sets its data aside, and the leader admits it as a newcomer.
 //!
-//! The number of declared voters on which a history has a voter is its *share*.
+//! A history's *share* is the number of servers that are declared as voters and run one of its
+//! voters.
 //!
 //! If m1 had not known m0, it would be a stranger with as good a claim: a split brain. m0 would
-//! then keep its data, and wait for the operator. A member whose voters are the declared ones only
-//! reports what it sees.
+//! then keep its data, and wait for the operator. A member with the full share goes on despite a
+//! split brain, and only reports it.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -42,8 +43,8 @@ use crate::member::LocalMember;
 use crate::membership::{Connection, Member};
 use crate::runtime::Runtime;
 
-/// The pause between two visits to a server. A newcomer that has had none for a second may
-/// bootstrap a cluster.
+/// The pause between two visits to a server. It must stay well below a second, because a newcomer,
+/// a server without data, may bootstrap a cluster if no member visits it for that long.
 const VISIT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a member must be without a leader before it believes a visitor that it was removed.
@@ -227,7 +228,9 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
 
     /// A removed member may declare none of the present ones, and then hears of its removal only
     /// from a visitor. But a visitor may also be a copy of the cluster that was forced to go on
-    /// alone. So a member with a leader only reports what its visitors say (joining invariant 4).
+    /// alone. So a member with a leader only reports what its visitors say. One without a leader
+    /// believes them, if the transport lets only the cluster's servers visit (invariant 4 in
+    /// `mod.rs`).
     async fn watch_visitors<A: Application, M: Runtime>(
         &self,
         member: &LocalMember<A, M>,
@@ -263,8 +266,8 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
         }
     }
 
-    /// Reports it while so many voters have lost their data that there can never be a leader again.
-    /// Without this, a survivor could only say that it does not reach them.
+    /// Reports a lost majority while so many voters have lost their data that there can never be a
+    /// leader again. Without this, a survivor could only say that it does not reach them.
     async fn watch_majority<A: Application, M: Runtime>(
         &self,
         member: &LocalMember<A, M>,
@@ -311,6 +314,8 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
                 Ok(Check::Undecided)
             }
             Finding::Removed => {
+                // Unlike a visitor, this server was reached at a declared address. So the member
+                // stops even if it has a quorum.
                 if goes_on_without_its_removal(member).await {
                     self.report_split_brain(&server.name, history.cluster, &history);
                 }
@@ -392,15 +397,18 @@ async fn compare<A: Application, R: Runtime>(
     member: &LocalMember<A, R>,
     other: &History,
 ) -> Finding {
-    // A member without entries has no history yet.
+    // The other member has no entries, and so no history yet. It may be left over from a failed
+    // bootstrap, whose cluster ID would look like a split brain.
     if other.last == 0 {
         return Finding::Nothing;
     }
 
     let mut relation = history_of(member).relation_of(other);
     if relation == Relation::Ahead {
-        // No entry is committed without the only voter, which therefore needs no barrier. It could
-        // not complete one while it recovers.
+        // Without a barrier, this member may merely lag, unless it is the only voter. No entry is
+        // committed without that voter, so if its log ends before what `other` has applied, it has
+        // lost entries. It cannot complete a barrier while it recovers from such a loss, so `Ahead`
+        // then stands without one.
         let has_forgotten = |status: &Status| {
             let configuration = &status.configuration;
             let is_alone = configuration.voters == [status.id] && !configuration.is_joint();
@@ -420,8 +428,8 @@ async fn compare<A: Application, R: Runtime>(
     }
 }
 
-/// On how many of the declared voters the member's log has a voter. `None` for a new member, whose
-/// log has not reached the present yet.
+/// The share of the newest configuration in the member's log. `None` for a new member, whose log
+/// does not have its own addition yet.
 fn own_share<A: Application, R: Runtime>(
     member: &LocalMember<A, R>,
     declaration: &Declaration,

@@ -1,4 +1,8 @@
 //! Surveys the hosts that remain after a loss, and carries out a [plan](crate::recovery) on them.
+//!
+//! A shard's keys are divided into *ranges*, each of which is a Raft group. The *directory* lists
+//! them. It is the state of the root group, and each forced recovery of that group begins a new
+//! *history* with a higher number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -93,6 +97,8 @@ impl<S: Shard> Router<S> {
         let current = self.read_current_directory().await;
         let is_current = current.is_some();
         let mut directory = current.unwrap_or_else(|| self.directory());
+        // A host that was down may know none of those that remain. So hosts without a leader
+        // announce themselves to each other.
         let announced = if is_current { Vec::new() } else { self.announced_hosts()? };
 
         // Ask the hosts that this one knows, and then those that their answers bring to light.
@@ -165,7 +171,7 @@ impl<S: Shard> Router<S> {
     }
 
     /// What this host shows, with its copy of the directory if that has a later position than
-    /// `known`.
+    /// `known`, the history and the applied index of the caller's copy. `None` asks for no copy.
     pub(super) async fn inventory(&self, known: Option<(u64, Index)>) -> Inventory {
         // The host may have published a range since its agent last copied the directory.
         if known.is_some() {
@@ -256,8 +262,9 @@ impl<S: Shard> Router<S> {
         }
     }
 
-    /// Makes this host the directory's only voter. The library refuses that while the host is in
-    /// contact with a leader. The next survey shows the result.
+    /// Makes this host the directory's only voter, and the other remaining hosts its learners. The
+    /// `jangada` library refuses that while the host is in contact with a leader. The next survey
+    /// shows the result.
     pub(super) fn force_directory(&self, force: DirectoryForce) -> Result<Served, Error> {
         let DirectoryForce { after, commit, hosts } = force;
 
@@ -359,8 +366,9 @@ impl<S: Shard> Router<S> {
         }
     }
 
-    /// Lets a suspended range serve `span`. Its new epoch keeps its fencing tokens above those of
-    /// the commands that it has lost.
+    /// Lets a suspended range serve `span`. A fencing token is an epoch with a log index, and a
+    /// forced range may reuse the indexes of commands that it has lost. So it needs a new epoch, to
+    /// keep its tokens above theirs.
     async fn resume(&self, group: GroupId, span: Span) -> Result<(), Error> {
         let Outcome::Epoch(epoch) = self.change(Change::NextEpoch).await? else {
             return Err(unexpected());
@@ -395,7 +403,8 @@ fn agreed_directory_step(last: &Plan, earlier: &[Plan]) -> DirectoryStep {
 /// The first group of the last plan that keeps the recovery from being complete.
 fn first_unfinished_group(last: &Plan, earlier: &[Plan]) -> Option<GroupId> {
     for (group, step) in &last.steps {
-        // A range that is without a leader only for a moment has nothing to do with the loss.
+        // A plan has no step for a sound range. One that was sound in an earlier survey is without
+        // a leader only for a moment, which has nothing to do with the loss.
         let was_sound = earlier.iter().any(|plan| !plan.steps.contains_key(group));
         let waits_briefly = *step == Step::Wait && was_sound;
         if !waits_briefly {

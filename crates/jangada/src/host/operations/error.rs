@@ -44,7 +44,8 @@ pub enum GroupError {
          host of the group"
     )]
     Blocked(GroupId),
-    /// The root group was named where only a hosted group will do.
+    /// The root group, whose members are the hosts themselves, was named where only a hosted group
+    /// will do.
     #[error("the root group is no hosted group; nothing was changed, use `Node::handle` for it")]
     Root,
     /// The list of hosts is empty or too long, or names a host twice.
@@ -138,7 +139,8 @@ pub enum GroupError {
          changed, implement `raw::StateMachine::snapshots`"
     )]
     NoSnapshots(GroupId),
-    /// The backup cannot be read, or the state machine rejects it.
+    /// The backup from which a group was to be restored cannot be read, or the state machine
+    /// rejects it.
     #[error("no group was created: {0}")]
     Restore(String),
     /// The group has a leader, or a majority of its hosts is running and can elect one.
@@ -162,8 +164,10 @@ pub enum GroupError {
 }
 
 impl GroupError {
-    /// Whether it is safe to repeat the call, and that may succeed, later or on another member.
-    /// `set_hosts`, `transfer_leadership` and `delete` may also be repeated if they are in doubt.
+    /// Whether repeating the call is safe and may succeed, later or on another member. An error
+    /// that is [in doubt](Self::is_in_doubt) never counts, although `set_hosts`,
+    /// `transfer_leadership` and `delete` may be repeated after one too. `create_as` must never be
+    /// repeated with the same ID.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -179,6 +183,8 @@ impl GroupError {
             | Self::ChangingHosts(_)
             | Self::NotTransferred { .. }
             | Self::Busy => true,
+            // This includes `Replaced` and `Splitting`: a blind repetition would undo the later
+            // change of hosts, or split a group whose contents have changed.
             _ => false,
         }
     }
@@ -200,7 +206,7 @@ pub enum HostProblem {
     /// This host has no connection to that host.
     #[error("is down")]
     Down,
-    /// The disk of the host's log is short of space.
+    /// The disk with the host's Raft log is short of space.
     #[error("has a full disk")]
     Full,
     /// The host was started without groups.

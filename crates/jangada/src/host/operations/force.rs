@@ -28,10 +28,12 @@ const WATCHED_TIMEOUTS: u64 = SILENT_TIMEOUTS + 1;
 pub(super) enum Caller {
     /// It knows only this member, so a majority of running hosts is taken for a quorum.
     Operator,
-    /// It has examined all remaining members, and found that they cannot elect a leader. So
-    /// running hosts prove nothing: if this member has missed a move, any or all of the hosts that
-    /// it knows may have left the group. Only a leader shows that the caller is wrong.
-    /// The forced member applies `first` before any new command.
+    /// A program that has examined all remaining members, and found that they cannot elect a
+    /// leader. So running hosts prove nothing: if this member has missed a change of the group's
+    /// hosts, any or all of those that it knows may have left the group. Only a leader shows that
+    /// the caller is wrong.
+    ///
+    /// `first` is an encoded command, which the forced member applies before any new one.
     Coordinator { first: Vec<u8> },
 }
 
@@ -74,7 +76,8 @@ impl GroupOperation for Force {
         let waited_us = now_us - *self.since_us.get_or_insert(now_us);
 
         // The member is forced already, by this operation or by an earlier one whose caller tries
-        // again. It remains to wait until the member serves.
+        // again. Such a retry applies no `first`, and must not take the member's own leadership for
+        // a quorum. It remains to wait until the member leads and has applied the change.
         if self.is_forced || is_forced_alone(&status.configuration, status.id) {
             let applied = status.applied_state.membership.configuration();
             if status.soft_state.leader.is_some() && is_forced_alone(applied, status.id) {
@@ -95,6 +98,7 @@ impl GroupOperation for Force {
         // Refuse only after the whole watch, because until then the signs of a quorum may be left
         // over from hosts that have just failed.
         let timeouts_us = context.options().election_timeout_us.saturating_mul(WATCHED_TIMEOUTS);
+        // With short timeouts, a host that has just started still needs time to connect.
         let watch_us = timeouts_us.max(GRACE_PERIOD_US);
         let (could_elect, first) = match &self.caller {
             Caller::Operator => (are_enough_hosts_up(context, &status), None),

@@ -31,7 +31,9 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         if self.holds(lineage.writer) && !self.member.is_alone() {
             return None;
         }
-        // In another directory or with another key, intact backups would look damaged.
+        // In another directory or with another key, intact backups would look damaged. So this
+        // member's last listing of the directory, its survey, must be for this lineage and have
+        // found the full backup, and its key must fit.
         if !self.surveys.covers(&lineage) || !self.knows_chain(&lineage) {
             return None;
         }
@@ -108,8 +110,9 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         self.update(|lineage| lineage.reject(name)).await;
     }
 
-    /// A test runs at once in a new timeline or after a failure. The others run once in each
-    /// interval, in its second half, when the chain has grown.
+    /// A test runs at once in a new timeline or after a failure. Otherwise one runs in each
+    /// interval between full backups. It waits for the second half, so that it also covers the
+    /// incremental backups that have been added by then.
     fn is_test_due(&self, lineage: &Lineage, full: &Link) -> bool {
         let Some(last) = lineage.restore_test else { return true };
         if last.outcome == TestOutcome::Failed {
@@ -128,7 +131,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             // The writer may have pruned the chain meanwhile.
             Err(_) if self.lineage().full.as_ref() != Some(full) => return Ok(()),
             Err(error) if error.is_damage() => {
-                // Objects are also missing if the share was unmounted, which is no damage.
+                // Objects are also missing if a network share was unmounted, which is no damage.
+                // That is assumed if both the full backup and its manifest are gone.
                 let name = full.name;
                 self.blocking(move |repository| repository.check_directory(name)).await?;
                 self.note_damage(&error);
@@ -155,6 +159,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         let catalog = self.blocking(move |repository| Catalog::since(repository, start)).await?;
         let missing = || BackupError::damaged(last.name, "is missing");
         let own = full.name.timeline().and_then(|id| catalog.timeline(id)).ok_or_else(missing)?;
+        // Several backups may have this state. Take the one that a real restore would.
         let best = own.best_at(last.name.index()).ok_or_else(missing)?;
 
         // The test must not take the disk space or the memory that the member needs.
@@ -174,7 +179,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         };
         let (plan, ()) = self.blocking(restore).await?;
 
-        // A real restore would get around this damage, but the chain has to be replaced anyway.
+        // The restore has reached the state by other backups, as a real one would. The damaged
+        // chain has to be replaced anyway.
         if let Some(problem) = plan.bypassed.first() {
             return Err(BackupError::damaged("the chain", format!("has a fault: {problem}")));
         }
