@@ -11,8 +11,9 @@
 //! ```
 //!
 //! Second, each handshake carries the boot count of the data directory, which rises with each
-//! start. Another process with the same or a lower count runs on an older image. It is rejected
-//! until it has begun to recover, and shows a higher count:
+//! start. Another process with the same or a lower count runs on an *older image*, an earlier state
+//! of the directory that lacks votes or entries. That process is rejected until it has begun to
+//! *recover*, that is, to catch up without voting, and shows a higher count:
 //!
 //! ```text
 //!   starts       5 -> 6 -> 7        a peer has heard 7
@@ -34,14 +35,14 @@ const CLAIMANTS_MAX: usize = 8;
 pub struct Boot {
     /// The boot count of the data directory; 0 if unknown.
     pub count: u32,
-    /// The boot ID of the process.
+    /// A random number that tells this process from any other.
     pub boot_id: u64,
 }
 
 /// Why a process does not continue the known history of its member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fork {
-    /// Its data directory lacks a start that has this boot count.
+    /// Its data directory lacks the start that was heard last, which had this boot count.
     OlderImage(u32),
     /// It dials from `here`, and runs at the same time as the original at `other`.
     Clone { here: SocketAddr, other: SocketAddr },
@@ -49,8 +50,9 @@ pub(super) enum Fork {
 
 /// The moment at which a dial began, as the number of claimants that had dialled until then.
 ///
-/// Only an answer to a dial that began after a claimant's hello shows that two processes have run
-/// at the same time. An earlier answer may have been the last one before an ordinary restart.
+/// Only an answer to a dial that began after a claimant's *hello*, its first message, shows that
+/// two processes have run at the same time. An earlier answer may have been the last one before an
+/// ordinary restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DialStart(u64);
 
@@ -65,7 +67,7 @@ struct Claimant {
     original: Option<SocketAddr>,
 }
 
-/// The known starts of one incarnation of a peer.
+/// The known starts of one incarnation of a peer, that is, of one data directory.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct BootHistory {
     /// The newest start that was heard.

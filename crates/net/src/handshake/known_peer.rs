@@ -41,9 +41,10 @@ impl KnownPeer {
         }
     }
 
-    /// Rejects processes that lack this start of the expected incarnation. Call it before the first
-    /// handshake.
+    /// Restores the peer's newest start that this member had heard before its own restart, so that
+    /// an older image of the peer's data directory is rejected. Call it before the first handshake.
     pub fn remember(&mut self, boot: Boot) {
+        // Without a known incarnation, the start may be that of another data directory.
         if self.incarnation.is_some() {
             self.boots = BootHistory::remembered(boot);
         }
@@ -73,8 +74,8 @@ impl KnownPeer {
         self.boots.dial_start()
     }
 
-    /// Records a hello from `here`. Returns what is known about its sender, for
-    /// [`check_hello`](super::check_hello).
+    /// Records a hello, the first message of a dialer, which has come from the address `here`.
+    /// Returns what is known about its sender, for [`check_hello`](super::check_hello).
     pub fn known(&mut self, hello: &Hello, here: SocketAddr) -> Known {
         // The starts of another data directory say nothing about this one. `check_hello` rejects
         // the dialer when it compares the incarnations.
@@ -115,8 +116,9 @@ impl KnownPeer {
         self.may_hear(peer, own).map(drop)
     }
 
-    /// Whether `own` may deliver the messages of a dialer that it has accepted. `false` until that
-    /// process has answered a dial, unless it neither counts its starts nor has a key.
+    /// Whether this member, `own`, may deliver the messages of a dialer that it has accepted.
+    /// `false` until the dialer's process has answered a dial. A dialer with neither a boot count
+    /// nor a key is exempt, and is heard at once.
     ///
     /// # Errors
     /// The dialer is a copy, or its incarnation has changed.
@@ -134,8 +136,9 @@ impl KnownPeer {
         }
     }
 
-    /// Records that the messages of a dialer are delivered from now on. Returns its start if that
-    /// is news, which the member must remember across its own restarts.
+    /// Records that the messages of a dialer are delivered from now on. Returns the dialer's start
+    /// if that has changed. The member must store it, and pass it to [`KnownPeer::remember`] after
+    /// its own restart.
     pub fn hear(&mut self, peer: &PeerIdentity) -> Option<Boot> {
         let before = self.boot();
         self.incarnation.get_or_insert(peer.incarnation);

@@ -2,8 +2,9 @@
 //!
 //! Without TLS, any program that knows a member's ID could otherwise act as that member.
 //!
-//! Each incarnation of a member has a key pair (Ed25519). Both sides of a new connection sign the
-//! dialer's hello, together with a random number from the other side:
+//! Each incarnation of a member, that is, each data directory, has a key pair (Ed25519). Both sides
+//! of a new connection sign the dialer's first message, the *hello*, together with a random number
+//! from the other side:
 //!
 //! ```text
 //! dialer                                          acceptor
@@ -142,7 +143,8 @@ impl PeerKey {
         Challenge { key, number, signature }
     }
 
-    /// The dialer's encoded response to the `challenge` that its `hello` has drawn.
+    /// The dialer's encoded response to the `challenge` with which the acceptor has answered its
+    /// `hello`.
     pub(crate) fn prove(&self, hello: &[u8], challenge: &Challenge) -> Bytes {
         let signature = self.sign(&statement(Side::Dialer, hello, challenge.key, challenge.number));
         let mut out = start_with(PROOF_MAGIC, PROOF_BYTES);
@@ -242,7 +244,8 @@ impl Challenge {
     }
 }
 
-/// The signer's side. It is part of the statement, so that a signature cannot be reflected.
+/// The signer's side. It is part of the statement, so that a dialer cannot send the acceptor's own
+/// signature back as its proof.
 #[derive(Clone, Copy, Debug)]
 enum Side {
     Dialer = 1,

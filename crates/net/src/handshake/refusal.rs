@@ -1,5 +1,8 @@
 //! Why a connection is rejected. The reason names both members, so that it makes sense in either
 //! log.
+//!
+//! The *dialer* opens a connection and sends a *hello*. The *acceptor* replies with a *welcome* or
+//! a rejection.
 
 use std::net::SocketAddr;
 
@@ -60,7 +63,8 @@ pub struct Refusal {
 }
 
 impl RefusalCode {
-    /// Whether dialling again cannot help, so that the rejected member itself must act.
+    /// Whether dialling again cannot help, so that the rejected member itself must act: it recovers
+    /// if it is an older image, and otherwise stops.
     pub(crate) fn is_final(self) -> bool {
         use RefusalCode::{ClonedDirectory, OlderImage, Removed, Wiped};
         matches!(self, Removed | Wiped | ClonedDirectory | OlderImage { .. })
@@ -98,7 +102,8 @@ impl RefusalCode {
         }
     }
 
-    /// The code with this number, without the values that a reply adds to it.
+    /// The code with this number, without the values that a reply adds to it. The number of
+    /// [`RefusalCode::Insecure`] counts as unknown, because no member sends it.
     #[must_use]
     pub fn of(number: u8) -> RefusalCode {
         match number {
@@ -174,7 +179,7 @@ impl Refusal {
     }
 
     /// Rejects an unknown dialer that claims to have met the acceptor with another data directory.
-    /// The acceptor cannot verify this claim, so it reports it but does not stop.
+    /// The acceptor cannot verify this claim, so it only reports the claim, and keeps running.
     pub(super) fn forgotten_member(dialer: NodeId, acceptor: &Identity) -> Refusal {
         let member = acceptor.member;
         Refusal {
@@ -214,7 +219,8 @@ impl Refusal {
         }
     }
 
-    /// Like [`Refusal::incarnation`], but sent to the member that has changed. Its code is final.
+    /// Like [`Refusal::incarnation`], but sent to the member that has changed, with a
+    /// [final](RefusalCode::is_final) code that makes it stop.
     pub(super) fn wiped(dialer: NodeId, acceptor: &Identity) -> Refusal {
         Refusal { code: RefusalCode::Wiped, ..Refusal::incarnation(dialer, acceptor.member) }
     }
@@ -232,7 +238,8 @@ impl Refusal {
         }
     }
 
-    /// `peer` has met a start of `member` with the count `boots`, which its data directory lacks.
+    /// `peer` has met a start of `member` with the boot count `boots`, and the present data
+    /// directory of `member` lacks that start.
     pub(super) fn older_image(member: NodeId, boots: u32, peer: NodeId) -> Refusal {
         Refusal {
             code: RefusalCode::OlderImage { boots },
@@ -243,7 +250,7 @@ impl Refusal {
         }
     }
 
-    /// Rejects the clone at `here`, whose original `peer` has met at `other`.
+    /// Rejects the clone of `member` at `here`, because `peer` has met the original at `other`.
     pub(super) fn cloned(
         member: NodeId,
         here: SocketAddr,

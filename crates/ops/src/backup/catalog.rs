@@ -1,7 +1,11 @@
 //! What a directory holds, as far as a listing shows: its timelines, and their chains.
 //!
+//! A *timeline* has the backups of one history of a cluster. A full backup counts only with its
+//! *manifest*, a second object with its checksum and its *lineage*, the cluster's record of where
+//! it comes from and of its backups.
+//!
 //! A restored cluster *ends* the timelines that it finds, at the states that they have reached. A
-//! timeline is *active* unless it was ended at its newest state.
+//! timeline is *active* unless it was ended at its newest state. A restore takes the active one.
 //!
 //! For example, production has reached the index 70 when a rehearsal is restored from its directory
 //! and writes there too. The rehearsal ends production's timeline at 70. Production's next backup
@@ -27,7 +31,8 @@ pub struct Catalog {
     pub leftovers: Vec<(String, Backup)>,
     /// What is named like a backup, but was not written with the repository's key.
     pub foreign: BTreeSet<BackupName>,
-    /// Whether there are manifests of objects that are not named like backups.
+    /// Whether there are manifests of objects that are not named like backups. A restore then does
+    /// not take the directory for an empty one.
     pub(super) has_unknown: bool,
 }
 
@@ -183,7 +188,8 @@ impl Catalog {
         })
     }
 
-    /// Whether a restored cluster has succeeded this state, or a later one of its timeline.
+    /// Whether a restored cluster has ended the timeline of `position` at that state or a later
+    /// one.
     pub(super) fn is_ended_at(&self, position: TimelinePosition) -> bool {
         let mut ends = self.timelines.iter().flat_map(Timeline::ends);
         ends.any(|end| end.timeline == position.timeline && end.index >= position.index)
@@ -194,7 +200,8 @@ impl Catalog {
         self.timelines.iter().filter(|timeline| self.is_active(timeline))
     }
 
-    /// The newest state of each timeline, whoever has written it.
+    /// The newest state of each timeline, including those of foreign objects. A restored cluster
+    /// ends them too, or they would stop every later restore.
     pub(super) fn last_positions(&self) -> Vec<TimelinePosition> {
         let names = self.timelines.iter().map(Timeline::newest).chain(self.foreign.clone());
         let positions: BTreeSet<_> = names.filter_map(|name| name.position).collect();
@@ -204,7 +211,8 @@ impl Catalog {
         last.into_values().collect()
     }
 
-    /// The full backups of which only the manifest is left.
+    /// The full backups of which only the manifest is left. An upload stores the manifest last, and
+    /// a deletion removes it first, so neither can have caused that.
     pub(super) fn lost(&self) -> impl Iterator<Item = BackupName> {
         let leftovers = self.leftovers.iter();
         leftovers.filter(|(object, _)| object.ends_with(MANIFEST_ENDING)).map(|(_, full)| full.name)
@@ -251,8 +259,9 @@ impl Timeline {
         self.backups.iter().rev().filter(|backup| !backup.name.is_incremental())
     }
 
-    /// The scheduled backups of the state at `index`, the best first: a full backup comes before
-    /// an incremental one, because it needs no other backup.
+    /// The scheduled backups of the state at `index`, the best first: a full backup comes before an
+    /// incremental one, because it needs no other backup. Manual backups are left out, because no
+    /// incremental backup builds on one.
     pub(super) fn at(&self, index: u64) -> impl Iterator<Item = Backup> {
         let end = self.backups.partition_point(|backup| backup.name.index() <= index);
         let backups = self.backups[..end].iter().rev().copied();
@@ -309,8 +318,8 @@ impl Timeline {
         for &backup in &self.backups {
             let index = backup.name.index();
             match backup.name.kind {
-                // It sorts after an incremental backup of the same state, so it takes over from
-                // the older chain there.
+                // A full backup sorts after an incremental backup of the same state, so the later
+                // ones go to the new chain, and not to the older one.
                 BackupKind::Full => {
                     chain_of.insert(index, chains.len());
                     chains.push(Chain { full: backup, incrementals: Vec::new() });

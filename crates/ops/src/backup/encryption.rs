@@ -14,8 +14,8 @@ pub const ENCRYPTED_MAGIC: &[u8] = b"age-encryption.org/";
 /// One or more keys, of age or of the simulator. The first encrypts, and all decrypt, so that older
 /// backups stay readable after a new key is put in front.
 pub trait Cipher: Debug + Send + Sync {
-    /// The secret of each key; at least one. Backups are authenticated with these, because
-    /// encryption takes only a public key, and so proves nothing.
+    /// The secret of each key; at least one. Backups are authenticated with these, because anybody
+    /// with the public key can encrypt, so that encryption does not show who wrote a backup.
     fn secrets(&self) -> Vec<&str>;
 
     /// Encrypts what `produce` writes. The result begins with [`ENCRYPTED_MAGIC`].

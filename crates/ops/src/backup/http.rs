@@ -2,7 +2,8 @@
 //!
 //! `object_store`'s own client can limit the silence of a download. But the same limit then covers
 //! all the time until a response begins, and so the whole of an upload. A slow link would never get
-//! a large part through. So uploads take a second client, which watches their bodies being sent.
+//! a large object, or a part of one, through. So uploads take a second client, which watches their
+//! bodies being sent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -134,6 +135,7 @@ impl Service {
     async fn upload(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         let body = HttpResponseBody::new(body).bytes().await?;
+        // The body goes out as a stream, whose length the client would not announce otherwise.
         head.headers.insert(CONTENT_LENGTH, body.len().into());
 
         let progress = Arc::new(Notify::new());

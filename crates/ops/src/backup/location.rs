@@ -150,11 +150,13 @@ fn bucket(url: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
 
     use super::http::{Connector, client_options};
 
-    // The HTTP client takes the process's provider, which nothing else sets or uses.
+    // The HTTP client takes the process's default provider of cryptography for TLS, which nothing
+    // else sets or uses. An error only means that an earlier call has installed it.
     let _ = rustls::crypto::ring::default_provider().install_default();
 
-    // This covers a hiccup, in about six seconds. The caller reports a longer outage, and starts
-    // again. Until then it holds a view of the store, which keeps space from being freed.
+    // These retries cover a brief outage, of about six seconds. The caller reports a longer one,
+    // and starts again. They are few because the caller holds a view of the member's state
+    // meanwhile, which keeps the member from freeing disk space.
     let retry = object_store::RetryConfig {
         max_retries: 6,
         retry_timeout: std::time::Duration::from_secs(60),
@@ -167,8 +169,9 @@ fn bucket(url: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
     Ok(match scheme {
         "s3" => {
             let mut builder = AmazonS3Builder::from_env().with_url(url).with_retry(retry);
-            // A bucket with object lock refuses uploads without a checksum. A store that knows no
-            // checksums is told apart by the same variable as in the tools of AWS.
+            // A bucket with object lock refuses uploads without a checksum. For a store that knows
+            // no checksums, the operator turns them off with the same variable as in the tools of
+            // AWS.
             let is_declined = std::env::var("AWS_REQUEST_CHECKSUM_CALCULATION")
                 .is_ok_and(|setting| setting.eq_ignore_ascii_case("when_required"));
             if !is_declined && builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_none() {

@@ -25,7 +25,8 @@ pub(super) const INCREMENTALS: &str = "changes/";
 
 /// Names a *backup timeline*: the backups of one history, from a cluster's bootstrap or restore on.
 ///
-/// The cluster ID does not suffice, because it may follow from the flags.
+/// The cluster ID does not suffice, because it may follow from the flags, and a cluster that begins
+/// anew with the same flags then has it too.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct TimelineId {
     /// The cluster ID.
@@ -43,7 +44,8 @@ pub struct TimelinePosition {
     pub index: u64,
 }
 
-/// What a backup holds. Of several with one state, a restore prefers the last kind.
+/// What a backup holds. The order matters: of several backups with one state, a restore prefers the
+/// kind that is listed last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum BackupKind {
     /// The changes since another state of its timeline.
@@ -71,7 +73,8 @@ pub struct BackupName {
     pub taken_ms: u64,
     /// Whether it is encrypted.
     pub is_encrypted: bool,
-    /// Authenticates the rest of the name, so that a listing alone shows which objects are foreign.
+    /// Authenticates the rest of the name, so that a listing alone shows which objects are
+    /// *foreign*: not written with the repository's key.
     /// [`Repository::name`](super::Repository::name) computes it.
     pub tag: u64,
 }
@@ -94,8 +97,8 @@ impl TimelineId {
 }
 
 impl TimelinePosition {
-    /// How the names of the incremental backups with this state begin. Their order is that of the
-    /// indexes.
+    /// How the names of the incremental backups with this state begin. The index is padded, so that
+    /// the names sort by it, and a listing can begin at a given state.
     pub(super) fn prefix(self) -> String {
         format!("{}{:020}", self.timeline.directory(), self.index)
     }

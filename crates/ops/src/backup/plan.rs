@@ -1,9 +1,10 @@
 //! Chooses what a restore takes, from a listing of the directory.
 //!
 //! A restore first chooses a timeline, and in it the [`Target`]: the backup with the wanted state.
-//! The [`RestorePlan`] is the chain that leads to that backup. A restore must never go back further
-//! than was asked without saying so. So it refuses if a missing or foreign object may hold a later
-//! state, and leaves the decision to the operator.
+//! The [`RestorePlan`] is the *chain* that leads to that backup: a full backup, and the incremental
+//! backups after it. A restore must never go back further than was asked without saying so. So it
+//! refuses if a missing or foreign object may hold a later state, and leaves the decision to the
+//! operator. An object is *foreign* if it was not written with this key.
 //!
 //! The plan also gives the restored cluster's first revision, which must lie above every revision
 //! that clients may have seen.
@@ -14,15 +15,17 @@ use chrono::DateTime;
 
 use super::{Backup, BackupError, BackupName, Catalog, Chain, Repository, Timeline, TimelineId};
 
-/// The time from which a restored cluster's revision is counted: 2026-01-01, in Unix milliseconds.
+/// A restored cluster takes its first revision from a *count* that rises with the clock. This is
+/// when the count was zero: 2026-01-01, in Unix milliseconds.
 const REVISION_EPOCH_MS: u64 = 1_767_225_600_000;
 
 /// How fast that count rises. No cluster keeps this up on average from its start, so its revision
-/// never overtakes the count. A higher rate would soon exceed the 14 digits that Lua prints.
+/// never overtakes the count. A higher rate would soon exceed 14 digits, beyond which clients in
+/// Lua print a revision inexactly.
 const REVISIONS_PER_MS: u64 = 250;
 
-/// A count that is not this far above the backups' revisions shows a wrong clock. A right one gains
-/// as much in less time than a restore takes.
+/// A count that is not this far above the backups' revisions shows a wrong clock. With a right
+/// clock, the count gains as much in 0.4 seconds, less than a restore takes.
 const COUNT_LEAD_MIN: u64 = 100_000;
 
 /// How the refusal begins if the backups do not cover the revision or the time that was asked for.
@@ -51,7 +54,8 @@ pub struct RestorePlan {
     pub stop: Option<u64>,
     /// The highest revision in the directory, whichever timeline has it.
     pub revision_max: u64,
-    /// Whether a cluster has already gone on from the timeline or the moment that was named.
+    /// Whether a cluster was already restored from the timeline or the moment that was named. A
+    /// server then refuses to restore automatically, because it would drop that cluster's writes.
     pub is_repeated: bool,
     /// What the operator should know about the choice.
     pub warnings: Vec<String>,
@@ -63,7 +67,8 @@ pub struct RestorePlan {
 pub(super) struct Target {
     /// The backups among which it lies.
     pub(super) timeline: Timeline,
-    /// The backup with that state, or else the last one before it.
+    /// The backup with that state, or the one within which `plan.stop` lies, or else the last one
+    /// before the state.
     pub(super) last: Backup,
     /// Why the restore must fail even if `last` is intact.
     pub(super) refusal: Option<BackupError>,
@@ -73,8 +78,8 @@ pub(super) struct Target {
 
 /// The revision that no cluster with right clocks has reached by this time, in Unix milliseconds.
 ///
-/// A restore and a forced recovery both jump to at most this revision. So each stays above all
-/// before it, even if those were lost without a backup.
+/// With right clocks, a restore and a forced recovery both jump to at most this revision. So a
+/// restored cluster begins above all earlier ones, even if those were lost without a backup.
 #[must_use]
 pub fn revision_limit(unix_ms: u64) -> u64 {
     unix_ms.saturating_sub(REVISION_EPOCH_MS).saturating_mul(REVISIONS_PER_MS)
@@ -119,8 +124,8 @@ impl Target {
         Target { timeline, last, refusal: None, plan: RestorePlan::default() }
     }
 
-    /// Chooses in a repository's directory, or in the timeline that its location names. `None` if
-    /// the directory has no backup at all.
+    /// Finds the state at `moment` in a repository's directory, or in the timeline that its
+    /// location names. `None` if the directory has no backup at all.
     pub(super) fn of(repository: &Repository, moment: Moment) -> Result<Option<Self>, BackupError> {
         let catalog = Catalog::of(repository)?;
         let named = repository.location().object().and_then(TimelineId::parse);
@@ -177,7 +182,7 @@ impl Target {
             Some(position) if position.timeline == self.timeline.id => {
                 position.index > self.last.name.index()
             }
-            // Another timeline's state matters unless a restored cluster has succeeded it.
+            // Another timeline's state matters unless a restored cluster has found and replaced it.
             Some(position) => !catalog.is_ended_at(position),
         }
     }
@@ -312,8 +317,8 @@ fn last_backup_within<'a>(
 
 /// The backup that follows `timeline.backups[at]`; `None` if that is the last one.
 fn backup_after(timeline: &Timeline, at: usize) -> Option<Backup> {
-    // The chain passes by the backups of operators and of former writers, so the incremental backup
-    // with the next changes need not be the next in the list.
+    // Manual backups and the late uploads of former writers lie beside the chain, so the
+    // incremental backup with the next changes need not be the next in the list.
     let later = &timeline.backups[at + 1..];
     if let Some(next) = later.iter().find(|next| covers_changes_after(**next, timeline.backups[at]))
     {
@@ -430,10 +435,11 @@ impl RestorePlan {
     /// A lower bound for the first revision of members that are restored one by one; 0 if they need
     /// none.
     ///
-    /// Each member adds `bump` to the backup's revision. That is too little if the directory has
-    /// far higher revisions, as after a restore to an old moment. The members must all get the same
-    /// bound although the old cluster may go on uploading, so it is a multiple of `bump`. For
-    /// example, with a bump of 1,000, a highest revision of 5,020 or 5,030 gives 7,000.
+    /// Each member adds `bump` (`--bump-revision`) to the backup's revision. That is too little if
+    /// the directory has far higher revisions, as after a restore to an old moment. The members
+    /// must all get the same bound although the old cluster may go on uploading, so it is a
+    /// multiple of `bump`. For example, with a bump of 1,000, a highest revision of 5,020 or 5,030
+    /// gives 7,000.
     #[must_use]
     pub fn common_revision(&self, bump: u64) -> u64 {
         if bump == 0 {
@@ -451,8 +457,8 @@ impl RestorePlan {
     }
 
     /// A first revision for the restored cluster: the [`revision_limit`] of the present time. If
-    /// the directory shows that the clock is or was wrong, it is at least `bump` above every
-    /// revision there.
+    /// the directory shows that the clock is or was wrong, the result is instead at least `bump`
+    /// above every revision there. `bump` must not be 0.
     #[must_use]
     pub fn fresh_revision(&self, bump: u64, unix_ms: u64) -> u64 {
         let limit = revision_limit(unix_ms);

@@ -1,8 +1,9 @@
 //! Writes and reads the backups in one directory, with their checksums and seals.
 //!
 //! A *seal* is an HMAC-SHA-256 over a backup's name and checksum. Without a key, the secret is
-//! empty, so that the seal only finds damage. A full backup has its seal in its manifest, which
-//! also has its lineage. An incremental backup ends with its seal, so that it takes one request.
+//! empty, so that the seal only finds damage. A full backup has its seal in its *manifest*, a
+//! second object, which also has the cluster's [`Lineage`]. An incremental backup ends with its
+//! seal, so that one request stores it.
 //!
 //! An incremental backup begins with a [`Link`] to its predecessor. So its checksum covers, link by
 //! link, every byte back to the start of its chain, and serves as the [`Digest`] of its state.
@@ -48,12 +49,13 @@ pub struct Backup {
 }
 
 /// Identifies a state by its content: the SHA-256 of the first backup with that state, in
-/// hexadecimal. A full backup within a chain has the digest of the incremental backup beside it.
+/// hexadecimal. A full backup that follows an incremental backup of the same state takes that one's
+/// digest, so that the next incremental backup continues either.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Digest(String);
 
-/// The backups at one [`Location`]. No method that makes a request may be called from a task of a
-/// runtime.
+/// The backups at one [`Location`]. The methods that make a request block, so they must not be
+/// called from a task of a runtime.
 #[derive(Clone, Debug)]
 pub struct Repository {
     location: Location,
@@ -298,7 +300,8 @@ impl Repository {
     }
 
     /// The manifest of a full backup; `None` unless there is one that names it and has its seal.
-    /// Without a key, the seal of an encrypted backup is taken on trust.
+    /// Without a key, the seal of an encrypted backup is taken on trust, so that a listing still
+    /// shows its lineage. The backup itself cannot be read then.
     pub(super) fn manifest(&self, name: &str) -> io::Result<Option<Manifest>> {
         let stored = unless_missing(self.bucket.get(&format!("{name}{MANIFEST_ENDING}")))?;
         let Some(stored) = stored else { return Ok(None) };
@@ -321,7 +324,8 @@ impl Repository {
         if has("")? || has(MANIFEST_ENDING)? { Ok(()) } else { Err(BackupError::WrongDirectory) }
     }
 
-    /// Deletes a backup. Its manifest goes first, so that half of it never counts.
+    /// Deletes a backup. Its manifest goes first, because a manifest without its backup would look
+    /// like a loss, and could stop a restore.
     pub(super) fn delete(&self, name: BackupName) -> io::Result<()> {
         if !name.is_incremental() {
             self.bucket.delete(&format!("{name}{MANIFEST_ENDING}"))?;
@@ -329,8 +333,8 @@ impl Repository {
         self.bucket.delete(&name.to_string())
     }
 
-    /// Stores some content, encrypted if there is a key, and after it the `trailer` of its
-    /// checksum.
+    /// Stores some content, encrypted if there is a key, and appends in plain text what `trailer`
+    /// makes of its checksum. The returned size and checksum leave that out.
     fn upload(
         &self,
         name: &str,

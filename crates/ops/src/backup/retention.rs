@@ -1,7 +1,8 @@
 //! Decides which backups stay, and deletes the others.
 //!
-//! The rules apply twice: counted back from the newest full backup, and from the newest verified
-//! one. So backups that nobody can read displace no good ones, and both kinds stay bounded.
+//! The rules apply twice: counted back from the newest full backup, and from the newest *verified*
+//! one, which a member has read back. So backups that nobody can read displace no good ones, and
+//! the numbers of both stay bounded. The cluster's [`Lineage`] names those two backups.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,10 +12,11 @@ use super::{Backup, BackupKind, BackupName, Catalog, Lineage, Repository, Timeli
 const DAY_MS: u64 = 86_400_000;
 
 /// After so many refusals in a row, the incremental backups up to the next full backup are taken to
-/// be locked too. A long lock would otherwise cost a request for each of them, at every pruning.
+/// be under the bucket's object lock too. A long lock would otherwise cost a request for each of
+/// them, at every pruning.
 const REFUSALS_MAX: usize = 3;
 
-/// Which of a cluster's full backups stay. One that either rule names does.
+/// Which of a cluster's full backups stay. A backup stays if either rule names it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
     /// The newest ones, at least one. All incremental backups after the oldest of them stay too.
@@ -61,8 +63,9 @@ impl Retention {
         }
 
         // Counted back from the newest verified full backup, the backups stay up to the last one
-        // that is known to restore. Damage withdraws that knowledge, and they then stay up to the
-        // break, because they once were intact.
+        // that is known to restore. Damage clears `verified`, and they then stay up to the break in
+        // the chain, because they once were intact, and may still be the best that a restore can
+        // get.
         if let Some(full) = &lineage.verified_full {
             let end = match &lineage.verified {
                 Some(last) => last.name.index(),

@@ -1,4 +1,4 @@
-//! What the schedule needs of a member and of its state machine.
+//! What the schedule of backups needs of a member and of its state machine.
 
 use std::io::{self, Write};
 
@@ -37,12 +37,13 @@ pub trait Consensus {
     /// Completes once the member has applied all that was committed before the call.
     fn catch_up(&self) -> impl Future<Output = io::Result<()>>;
 
-    /// Completes once the member has applied a command, with its version. After an error, the
-    /// command may still be committed.
+    /// Proposes a command, given with its version, and completes once the member has applied it.
+    /// After an error, the command may still be committed.
     fn commit(&self, command: (BytesMut, u16)) -> impl Future<Output = io::Result<()>>;
 }
 
-/// Restores a chain and throws the result away, on a thread that may block.
+/// Tests a full backup and its incremental backups: restores them and throws the result away, on a
+/// thread that may block.
 pub type Restorer = Box<dyn FnMut(&Repository, &RestorePlan) -> Result<(), BackupError> + Send>;
 
 /// A state machine that is backed up.
@@ -57,10 +58,12 @@ pub trait Subject {
     fn lineage(&self) -> Bytes;
 
     /// The command that replaces the lineage if it still is `expected`, and the command's version.
-    /// The command raises the index in either case.
+    /// The command must raise the index in either case, because the schedule relies on it to give
+    /// an idle cluster a new state to back up.
     fn lineage_command(&self, expected: Bytes, lineage: String) -> (BytesMut, u16);
 
-    /// Takes a copy of the present state, without reading it.
+    /// Takes a view of the present state that later commands do not change. Its content is read
+    /// only when a backup is written.
     fn export(&self) -> impl Future<Output = io::Result<Self::State>>;
 
     /// Prepares the restore test of a chain whose objects have `stored_bytes` together.
@@ -70,13 +73,15 @@ pub trait Subject {
     fn restorer(&self, stored_bytes: u64) -> io::Result<Restorer>;
 }
 
-/// An earlier state: its revision, and its summary if this member has backed it up.
+/// An earlier state: its revision, and its [summary](State::Summary) if this member has backed that
+/// state up and still has the summary.
 pub type Earlier<'a, S> = (u64, Option<&'a <S as State>::Summary>);
 
-/// One committed state. All methods but the first two are called on a thread that may block. The
-/// defaults are for a state machine without continuous backups.
+/// One committed state. All methods but `index` and `revision` are called on a thread that may
+/// block. The defaults are for a state machine that has only full backups.
 pub trait State: Send + Sync + 'static {
-    /// What is kept of a state in order to find the changes after it.
+    /// What is kept of a state in order to find the later changes that have no revision, such as
+    /// those of etcd's leases and users.
     type Summary: Default + Send + Sync + 'static;
 
     /// A number that is the same on all members, and higher for each later state.

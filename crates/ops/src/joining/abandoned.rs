@@ -1,12 +1,14 @@
 //! Lets the servers bootstrap again if the initial member is lost before a second one votes.
 //!
-//! The initial member admits the others as learners, and serves no client until one of them votes.
-//! If it loses its disk meanwhile, they wait for a leader that will never come. Their data also
-//! keeps the server that returns empty from bootstrapping, or from restoring the backup again.
+//! The *initial member* bootstraps the cluster alone. It admits the other servers as learners, and
+//! serves no client until one of them votes. If it loses its disk meanwhile, the learners wait for
+//! a leader that will never come. Their data also keeps the server that returns empty from
+//! bootstrapping, or from restoring the backup again.
 //!
 //! But a voter that does not answer may be cut off and serving. So a learner gives up only if every
 //! declared server answers, all voters that it knows have returned empty, no other member votes,
-//! and its own data shows that no client was served.
+//! and its own data shows that no client was served. A *declared* server is one that the
+//! configuration names, and a *visit* asks it what data it has.
 
 use std::time::Duration;
 
@@ -47,8 +49,8 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
                 continue;
             }
 
-            // A server may have been promoted between its answer and that of the lost voter. The
-            // second round shows that.
+            // One round does not suffice: a learner may answer, be promoted, and only then the
+            // voter lose its disk and answer as empty. The second round finds that new voter.
             let is_abandoned = self.are_all_voters_lost(member).await;
             if was_abandoned && is_abandoned && has_nothing_to_lose(member) {
                 return StopCause::Abandoned;
@@ -67,8 +69,8 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
     }
 
     /// Visits all other declared servers. Returns whether all of them answer, each voter that
-    /// `member` knows has become a newcomer, and every member among them is a learner of the same
-    /// cluster.
+    /// `member` knows has become a *newcomer*, a server without data, and every member among them
+    /// is a learner of the same cluster.
     async fn are_all_voters_lost<A: Application, M: Runtime>(
         &self,
         member: &LocalMember<A, M>,
@@ -90,6 +92,7 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
             }
         }
 
+        // A member without entries that has restarted knows no voters, and so cannot tell.
         let is_lost = |urls: &Vec<String>| newcomers.iter().any(|server| server.has_one_of(urls));
         !voters.is_empty() && voters.iter().all(is_lost)
     }
@@ -108,14 +111,16 @@ fn has_nothing_to_lose<A: Application, R: Runtime>(member: &LocalMember<A, R>) -
         return true;
     }
 
-    // Clients are served as soon as there is a second voter.
+    // Clients are served as soon as there is a second voter, so any other configuration than a
+    // single voter may have come with writes.
     let [voter] = configuration.voters[..] else { return false };
     if configuration.is_joint() {
         return false;
     }
 
-    // An initial member publishes only its name while it waits for a second voter, and its client
-    // URLs once it serves. Without either, the entries that were not applied may be anything.
+    // An initial member publishes, through the log, only its name while it waits for a second
+    // voter, and its client URLs once it serves. If neither was applied here, the URLs and writes
+    // may still be among the entries that were not applied, so there must be none.
     match member.application().published().into_iter().find(|published| published.id == voter.0) {
         Some(published) => published.client_urls.is_empty(),
         None => applied_state.applied.index == last,

@@ -1,18 +1,20 @@
 //! The wait of a *newcomer*, a server without data, until it is admitted or bootstraps a cluster.
 //!
-//! The newcomer visits all declared servers again and again, and each round is a *census*. The
-//! servers answer at different times, and data could move from one that has yet to answer to one
-//! that has. So a cluster is bootstrapped only after two censuses. Each newcomer shows a random
-//! *ticket*, which it draws anew for each wait. One that shows the same ticket both times was empty
-//! in between, and so all were at one moment (joining invariant 2).
+//! The newcomer *visits* all *declared* servers, those in its configuration: it asks them what data
+//! they have. It does so again and again, and each round is a *census*. The servers answer at
+//! different times, and data could move from one that has yet to answer to one that has. So a
+//! cluster is bootstrapped only after two censuses. Each newcomer shows a random *ticket*, which it
+//! draws anew for each wait. A newcomer that shows the same ticket both times was empty in between,
+//! and so all were at one moment (joining invariant 2).
 //!
 //! A living cluster need not be among the servers that the newcomers declare: they may be about to
 //! take its place. But it declares them, so its members visit them several times a second. A
 //! newcomer leaves time for that between its two censuses.
 //!
-//! A move from another system must find every write that a majority of its servers had. A server
-//! without files cannot tell what it had, so the move waits until a majority of the voters have
-//! files and have read them to the end. With fewer, it waits for all voters.
+//! A *move* bootstraps a cluster from the files of another system, such as ZooKeeper. It must find
+//! every write that a majority of its servers had. A server without files cannot tell what it had,
+//! so the move waits until a majority of the voters have files and have read them to the end. With
+//! fewer, it waits for all voters.
 
 use std::cmp::Reverse;
 use std::io;
@@ -36,7 +38,8 @@ const CENSUS_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause between two censuses while a cluster exists, or an operator has to act.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the newcomers must go without a member's visit: several of its intervals.
+/// How long the newcomers must go without a member's visit before they believe that no cluster
+/// declares them. A member would visit several times meanwhile.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
 /// How long a majority waits for the other voters, which may have data. Servers that are started
@@ -172,7 +175,7 @@ pub enum Obstacle {
 }
 
 impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
-    /// Waits as a newcomer. The caller must answer visits meanwhile. `local_data` is asked
+    /// Waits as a newcomer. The caller must answer visits meanwhile. `local_data` is called
     /// repeatedly, because an operator may move files.
     ///
     /// Each call draws a ticket of its own, so that a late admission for an earlier wait is void.
@@ -195,8 +198,8 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
     /// would acknowledge writes that one disk holds, although several servers are declared. So it
     /// waits for a second voter. `publish_name` publishes the member's name without client URLs.
     ///
-    /// A member that has served before, such as one that grows from a single member or was forced,
-    /// does not wait. It has published its client URLs.
+    /// A member that has served before does not wait, as when a cluster grows from a single member,
+    /// or after a forced recovery. The sign of that is that it has published its client URLs.
     pub async fn wait_until_shared<A: Application, M: Runtime>(
         &self,
         member: &LocalMember<A, M>,
@@ -205,6 +208,7 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
         let id = member.status().member_id;
         let published = || member.application().published().into_iter().find(|own| own.id == id);
         let must_wait = || {
+            // A second voter counts only once its promotion is applied, and so is committed.
             let is_alone = member.handle().with_status(|status| {
                 let applied = status.applied_state.membership.configuration();
                 status.configuration.voters == [status.id] || applied.voters == [status.id]
@@ -217,7 +221,9 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
             tracing::info!("clients wait until the new cluster has a second voter");
         }
         while must_wait() {
-            // No learner is promoted before the voters count as started.
+            // No learner is promoted before the voters count as started, which they do once they
+            // have published a name. The barrier comes first, so that this does not overwrite
+            // client URLs that are in the log but not applied yet.
             if member.read_barrier().await.is_ok() && published().is_none() {
                 publish_name().await;
             }
@@ -461,7 +467,8 @@ impl Census {
         Ok(())
     }
 
-    /// Checks that `needed` voters remain without those that must never start empty, and would.
+    /// Checks that `needed` voters are *willing*. A voter is unwilling if it must never begin an
+    /// empty cluster, and has nothing of its own to begin one with.
     fn check_enough_are_willing(&self, needed: usize, policy: &Policy) -> Result<(), Obstacle> {
         // A backup on any server satisfies all. Another server's files of the replaced system do
         // not, because they may be left over from a move long ago.
@@ -530,8 +537,8 @@ impl Census {
         if self.own.declaration.0.is_empty() {
             return Duration::ZERO;
         }
-        // A move from another system keeps its clients waiting, while its files show that the
-        // servers were meant to have that data.
+        // A move does not wait for a member's visit. Its clients are waiting, and its files show
+        // that the servers were meant to have that data.
         if matches!(self.source(), Source::Import { .. }) {
             return Duration::ZERO;
         }

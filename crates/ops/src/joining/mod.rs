@@ -4,6 +4,9 @@
 //! cannot say whether to bootstrap, join or repair a cluster. It only *declares* the servers. They
 //! find out the rest by *visits*, in which both sides say what data they have (`visit_handler.rs`).
 //!
+//! A *server* is the program at a declared address. A *member* is the Raft identity, with its data,
+//! that a server runs. A server that has lost its disk returns as another member.
+//!
 //! | a server | visits | and may |
 //! |---|---|---|
 //! | without data, a *newcomer* | all declared servers | bootstrap a cluster (`bootstrap.rs`) |
@@ -57,8 +60,8 @@ pub use watch::{OtherCluster, StopCause};
 use crate::membership::Member;
 use crate::runtime::{Runtime, TokioRuntime};
 
-/// The shortest secret of a cluster. Whoever answers at a declared address can try guesses at
-/// leisure.
+/// The shortest secret of a cluster. Whoever answers at a declared address gets an HMAC under the
+/// secret from each visitor, and can test guesses against that at leisure.
 pub const SECRET_BYTES_MIN: usize = 16;
 
 /// A server that is meant to be a member.
@@ -116,9 +119,10 @@ pub struct Policy {
     pub knows_own_address: bool,
     /// Whether the leader changes the members only while the others have been healthy for a while.
     pub is_strict: bool,
-    /// Makes the ID of a new member on this server from a random number. It must not be 0.
+    /// Makes the ID of a new member on this server from a random number. The ID must not be 0.
     pub member_id: fn(&Declared, u64) -> u64,
-    /// How an operator lets a server that must not begin an empty cluster do so after all.
+    /// Advice for the log: how an operator allows a first start to servers that are set never to
+    /// begin an empty cluster.
     pub first_start: &'static str,
     /// The document that explains how servers join.
     pub guide: &'static str,
@@ -141,7 +145,7 @@ impl Default for Policy {
 /// Who must be without data before a cluster is bootstrapped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BootstrapQuorum {
-    /// All declared servers. One that does not answer may hold the only copy of the data.
+    /// All declared voters. One that does not answer may hold the only copy of the data.
     All,
     /// A majority of the voters, and all others that answer, as in ZooKeeper.
     Majority,

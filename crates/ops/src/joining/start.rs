@@ -1,10 +1,11 @@
 //! What a member is started with, and how a new member keeps the members of its admission.
 //!
 //! A member accepts connections only from members that it knows, and a new member's log names none
-//! yet. Its declared servers need not help: a server that replaces all members declares none of
-//! them. If it restarted before it had applied its own addition, it would refuse its leader for
-//! ever. So it saves the member list before it creates its log, and each start reads that list,
-//! until the state machine has persisted the members.
+//! yet. The servers that it *declares*, those in its configuration, may be others: when all members
+//! are replaced, the new servers declare none of the old. If the new member restarted before it had
+//! applied its own addition, it would refuse its leader for ever. So it saves the member list of
+//! its *admission*, the message that made it a member, before it creates its log, and each start
+//! reads that list, until the state machine has persisted the members.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -61,8 +62,9 @@ impl Start {
         })
     }
 
-    /// Saves the member list that this start has `received` from its cluster. A later start, which
-    /// names no peers, gets them and their keys from that list. Call it before the log is opened.
+    /// Saves the member list that this start has `received` from its cluster, if any. If this is
+    /// the start of a joining member and names no peers, adds them and their keys from the saved
+    /// list. Call it before the log is opened.
     ///
     /// # Errors
     /// The list cannot be saved. The member must not start, so that it is admitted again.
@@ -106,7 +108,8 @@ pub async fn forget_joined_members<A: Application, R: Runtime, D: Disk>(
         return;
     }
 
-    // Until the state machine persists the members, a corrupt log would lose them.
+    // Until the state machine persists the members, only the log has them, so the list is still
+    // needed if the log turns out to be corrupt.
     let applied = member.status().applied_index;
     while member.application().durable_index() < applied {
         member.pause(DURABLE_POLL).await;

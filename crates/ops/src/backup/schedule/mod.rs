@@ -11,6 +11,8 @@
 //! m1                 sees that, and only now reports a lower lag
 //! ```
 //!
+//! The *lag* is how far back a restore of the verified backups would go.
+//!
 //! | part | runs on | does |
 //! |---|---|---|
 //! | `duties` | all members | hands out the duties, and reports |
@@ -50,7 +52,7 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest pause after a failure of cheap work.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
 
-/// The longest pause after work has failed that reads a whole store.
+/// The longest pause after a failure of costly work: taking or reading a full backup, or pruning.
 const FULL_RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// A time that is further ahead than this was read from a wrong clock, so its age is unknown.
@@ -63,7 +65,7 @@ pub struct BackupSettings {
     pub location: Location,
     /// The time from the beginning of one full backup to that of the next.
     pub interval: Duration,
-    /// The same for incremental backups; `None` without continuous backups.
+    /// The same for incremental backups; `None` if there are to be only full ones.
     pub incremental_interval: Option<Duration>,
     /// Which of them stay.
     pub retention: Retention,
@@ -81,7 +83,8 @@ pub struct Schedule<C, S: Subject, R> {
     decoded: RefCell<(Bytes, Rc<Lineage>)>,
     writing: Duty,
     verifying: Duty,
-    /// Whether this member has become the writer because none could continue the chain.
+    /// Whether this member has become the writer because no member could continue the present chain
+    /// of backups, so that it may begin a new one.
     may_begin_chain: Cell<bool>,
     surveys: Surveys,
     uploads: Uploads<S::State>,
@@ -205,7 +208,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         let until = self.runtime.now() + pause + RETRY_PAUSE_MAX;
         self.failing_until.set(until.max(self.failing_until.get()));
 
-        // Another directory may be there when the store answers again, so list it before any work.
+        // Another directory may be there when the store answers again, as after a share was
+        // unmounted. So list the directory before any further work.
         self.surveys.forget();
     }
 
@@ -254,7 +258,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         }
     }
 
-    /// The time since `unix_ms` by this member's clock; [`Duration::MAX`] if that is unknown.
+    /// The time since `unix_ms` by this member's clock; [`Duration::MAX`] if that is unknown. So a
+    /// time from a clock that was far ahead cannot put off the next backup or restore test.
     fn age_of(&self, unix_ms: u64) -> Duration {
         let now_ms = self.member.unix_ms();
         if unix_ms > now_ms + CLOCK_SKEW_MS_MAX {

@@ -2,8 +2,11 @@
 //!
 //! A *survey* is one listing of the directory, and its comparison with the cluster's [`Lineage`].
 //! Each member makes one once a minute, and after each full backup. So wrong credentials and
-//! missing mounts show before the member has a duty. A writer uploads nothing before a survey has
-//! shown that the directory holds its own history.
+//! missing mounts show before the member has a duty. The *writer*, the member that takes the
+//! backups, uploads nothing before a survey has shown that the directory holds its own history.
+//!
+//! The lineage is replicated. It names the cluster's *timeline*, which has the backups of one
+//! history, its newest full backup, and the *tip*, its newest recorded backup of any kind.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -180,7 +183,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         }
 
         // Only an accepted directory gives a landmark, since an upload may be about to begin. The
-        // recorded full backup serves as one even if the listing has only a part of it.
+        // recorded full backup serves as one even if the listing has only its object or only its
+        // manifest.
         let listed = newest_listed_full(catalog, lineage);
         let recorded = lineage.full.as_ref().map(|full| full.name);
         let recorded = recorded.filter(|full| catalog.mentions(*full));
@@ -200,6 +204,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         }
 
         // Two histories must not share a timeline, because a restore could not tell them apart.
+        // This member has just caught up, so a backup beyond its index comes from another history.
         let own = catalog.timeline_of(&lineage);
         let is_ahead = |own: &Timeline| own.newest().index() > self.subject.index();
         if own.is_some_and(|own| is_ahead(own) || has_other_history(own, &lineage)) {
@@ -255,8 +260,9 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         Step::Done
     }
 
-    /// Records which timelines this one ends. A cluster that was restored from this directory
-    /// succeeds all others that it finds there. Any other cluster succeeds none.
+    /// Records which timelines this one *ends*, so that a restore passes over them. A cluster that
+    /// was restored from this directory ends all others that it finds there. Any other cluster ends
+    /// none, or one that was given this directory by mistake would hide the real backups.
     async fn end_earlier_timelines(&self, catalog: &Catalog, listed: &Lineage) {
         let mut ends = catalog.last_positions();
         let is_restored_from_here = listed
@@ -281,7 +287,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         let (Some(full), Some(tip)) = (&listed.full, &listed.tip) else { return };
 
         // A verifier may already have found a new backup to be damaged, with the older ones intact.
-        // Those must stay verified.
+        // Those must stay verified, but `withdraw` below would void them too.
         if listed.is_damaged() {
             return;
         }

@@ -1,8 +1,9 @@
 //! Takes backups, and deletes old ones.
 //!
-//! Each incremental backup leads from the lineage's *tip*, the newest recorded backup, to the
-//! present state. The chain passes through the state of each full backup, so it goes on while that
-//! is uploaded, and also if that upload fails.
+//! The *writer*, the member with this duty, uploads a backup and then *records* it in the
+//! replicated [`Lineage`]. Each incremental backup leads from the *tip*, the newest recorded
+//! backup, to the present state, and so extends a *chain*. The chain passes through the state of
+//! each full backup, so it goes on while that backup is uploaded, and also if that upload fails.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -29,7 +30,9 @@ const REPAIR_PAUSE: Duration = Duration::from_secs(10);
 /// 30 seconds for the whole stop.
 const LAST_UPLOAD_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The most unverified uploads whose times are kept. Beyond that, the lag only falls later.
+/// The most unverified uploads whose times are kept. They give the *lag*: how far back a restore of
+/// the verified backups would go. Beyond this many, the lag is reported too high for a while, never
+/// too low.
 const UNVERIFIED_MAX: usize = 64;
 
 /// What a writer keeps between its uploads.
@@ -39,7 +42,8 @@ pub(super) struct Uploads<S: State> {
     summary: Mutex<Option<(Digest, Arc<S::Summary>)>>,
     /// When the next incremental backup is due.
     incremental_due: Cell<Duration>,
-    /// Indexes of backups, each with a time by which it has all that was committed.
+    /// The indexes of the backups that await verification, oldest first, each with a time: the
+    /// backup has all that was committed by then.
     unverified: RefCell<VecDeque<(u64, Duration)>>,
     /// The latest such time of a verified backup.
     covered: Cell<Option<Duration>>,
@@ -77,8 +81,8 @@ impl<S: State> Uploads<S> {
         unverified.push_back((index, as_of));
     }
 
-    /// Forgets the uploads that have been verified. Returns the time by which the verified backups
-    /// have all that was committed, if this member knows it and `reports_lag`.
+    /// Forgets the uploads that have been verified. Returns a time such that the verified backups
+    /// have all that was committed by then, if this member knows one and `reports_lag`.
     pub(super) fn update_covered(&self, lineage: &Lineage, reports_lag: bool) -> Option<Duration> {
         let Some(verified) = &lineage.verified else {
             self.covered.set(None);
@@ -94,6 +98,7 @@ impl<S: State> Uploads<S> {
             self.covered.set(Some(covered.max(as_of)));
         }
 
+        // Another member reports now. The time would be stale when this one takes over again.
         if !reports_lag {
             self.covered.set(None);
         }
@@ -191,7 +196,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         let Some(tip) = captured.lineage.tip.clone() else { return Ok(Step::Idle) };
         let extension = self.extend(&captured, &tip, summary.as_ref(), IfUnchanged::Skip).await?;
 
-        // The store frees no space while the state is held, and a record may have to wait.
+        // The state machine frees no disk space while its state is held, and recording the backup
+        // may have to wait for a quorum.
         let as_of = captured.as_of;
         drop(captured);
         match extension {
@@ -271,7 +277,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             return true;
         }
 
-        // The first repair begins at once, and the next ones after 1, 3, 7 and so on pauses.
+        // A *repair* is a full backup because of damage. The first begins at once, and the next
+        // ones after 1, 3, 7 and so on pauses.
         let repair_pause = REPAIR_PAUSE * ((1 << lineage.repairs.min(16)) - 1);
         lineage.is_damaged() && age >= repair_pause
     }
@@ -319,7 +326,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         let full = self.upload_full(captured, digest_in_chain).await?;
 
         // The first incremental backup of a new chain needs the summary of this state. In any case
-        // the state is released before the record, because the store frees no space meanwhile.
+        // the state is released before the backup is recorded, because the state machine frees no
+        // disk space while it is held.
         let is_continuous = self.settings.incremental_interval.is_some();
         match &mut summary {
             Some(summary) if is_continuous => {
@@ -412,7 +420,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     /// response.
     ///
     /// All members may be stopping at once, so this needs no quorum and no duty. Each has applied
-    /// every write that it has acknowledged, so their uploads together lose none.
+    /// every write that it has acknowledged, so their uploads together lose none. The backup is not
+    /// recorded in the lineage, but a restore finds it in the directory.
     pub async fn upload_last_changes(&self) {
         let lineage = Lineage::clone(&self.lineage());
         let is_continuous = self.settings.incremental_interval.is_some();
