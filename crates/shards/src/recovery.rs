@@ -1,5 +1,8 @@
 //! Plans a forced recovery: how the shard directory and the ranges continue once some hosts are
-//! lost for good. The plan is a pure function of what the remaining hosts show.
+//! lost for good. The plan is a pure function of what the remaining hosts show. A *range* is a Raft
+//! group that holds a span of one shard's keys, its members are its *replicas*, and its *header* is
+//! the part of its state that names the shard and the span. The directory lists the shards and
+//! their ranges.
 //!
 //! A range without a majority is *forced*: its most complete replica becomes its only voter. That
 //! replica may have missed a split, and so may claim keys that another range serves. Which keys it
@@ -19,9 +22,10 @@
 //! forget Q. Each plan is made anew from what the hosts show, so a recovery that was interrupted
 //! continues with the next one.
 //!
-//! A range resumes in a new epoch, which the directory gives out. The directory is the state of the
-//! *root group*, which has a member on every host, and each forced recovery of that group begins a
-//! new *history* with a higher number. If the directory has lost its majority too, the order is:
+//! A range resumes in a new *epoch*, a number that the directory gives out so that the range's
+//! fencing tokens keep rising although entries were lost. The directory is the state of the *root
+//! group*, which has a member on every host, and each forced recovery of that group begins a new
+//! *history* with a higher number. If the directory has lost its majority too, the order is:
 //!
 //! 1. Force the directory and the ranges. The newest valid copy of the directory says which groups
 //!    need no recovery.
@@ -88,7 +92,8 @@ pub(crate) struct Replica {
     pub(crate) host: NodeId,
     /// `None` while the replica opens, and after it has failed.
     pub(crate) log: Option<Log>,
-    /// `None` before its claim, and while its state cannot be read, as within a split.
+    /// `None` before the *claim*, the command that makes a new group a range, and while its state
+    /// cannot be read, as within a split.
     pub(crate) header: Option<Header>,
     /// Whether it leads, and has read its header linearizably.
     pub(crate) is_current: bool,
@@ -126,10 +131,10 @@ pub(crate) enum DirectoryStep {
 /// Tells a host to become the directory's only voter.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct DirectoryForce {
-    /// The highest term of any remaining host.
+    /// The highest term of any remaining host. The new history begins above it.
     pub(crate) after: Term,
-    /// The highest commit index of any remaining host. A host that has restarted since the survey
-    /// may lack it.
+    /// The highest commit index of any remaining host. The chosen host had it during the survey,
+    /// and refuses if a restart has lowered its own since.
     pub(crate) commit: Index,
     /// The remaining hosts, with their addresses for peers.
     pub(crate) hosts: BTreeMap<NodeId, Vec<String>>,
@@ -146,7 +151,8 @@ pub(crate) enum Step {
     Resume(NodeId, Span),
     /// Delete the empty replica on this host, because no replica remains that could fill it.
     Discard(NodeId),
-    /// Remove the range from the directory, because another range has its keys again.
+    /// Remove this lost range from the directory, because the range from which it was split serves
+    /// those keys again.
     Forget,
 }
 
@@ -179,7 +185,8 @@ struct LedRange<'a> {
 
 /// What all remaining hosts have shown.
 pub(crate) struct Survey {
-    /// The newest valid copy of the directory.
+    /// The newest *valid* copy of the directory: one that was not taken between a forced recovery
+    /// of the root group and its adoption, when the state may hold changes that never took place.
     pub(crate) directory: Arc<Directory>,
     /// Whether that copy was read linearizably, so that the directory serves.
     pub(crate) is_current: bool,
@@ -325,7 +332,8 @@ impl Survey {
         headers.find(|header| header.belongs_to(group))
     }
 
-    /// Whether the hosts remove this group anyway, which they do with or without its majority.
+    /// Whether the hosts remove this group anyway, because it belongs to no shard or to one that is
+    /// being deleted. They need no majority of the group for that.
     fn is_to_be_removed(&self, group: GroupId, header: Option<&Header>) -> bool {
         self.directory.is_garbage(group, header)
             || header.is_some_and(|header| self.directory.is_deleting(header))
@@ -362,8 +370,9 @@ impl Survey {
             return DirectoryStep::Wait;
         }
 
-        // The others go on as learners, so the voter must have every entry that they have applied.
-        // The most complete log may lack one (figure 8), but that with the highest commit cannot.
+        // The other remaining members go on as learners, so the voter must have every entry that
+        // they have applied. The log whose last entry has the highest term may lack one (figure 8
+        // of the Raft paper), but the log with the highest commit index cannot.
         let voter = self
             .root_members()
             .filter(|member| !member.log.is_empty())
@@ -463,7 +472,8 @@ fn plan_leaderless(groups: &Groups<'_>) -> BTreeMap<GroupId, Step> {
         steps.insert(*group, step);
     }
 
-    // A range without a leader may be within a split, and so may yet fill an empty replica.
+    // A range without a leader may be within a split. An empty replica may belong to the new half,
+    // and get its state once that range continues.
     if groups.leaderless.is_empty() {
         for &(group, host) in &groups.empty {
             steps.insert(group, Step::Discard(host));

@@ -67,6 +67,7 @@ impl AccessRole {
     fn needed_for(call: &Call) -> AccessRole {
         match call {
             // Using shards, and the steps that create an empty one (`Reserve` to `Publish`).
+            // `Found` starts a range of the new shard.
             Call::Locate(..)
             | Call::OpenSession(_)
             | Call::Propose(..)

@@ -1,16 +1,18 @@
 //! Access control: decides whether a client may read or change a node.
 //!
 //! A connection collects *identities*, such as its IP address and the users whose passwords it has
-//! sent. A node's ACL grants permissions to identities. The children of a node do not inherit its
-//! ACL.
+//! sent. Each has a *scheme*, such as `ip` or `digest`, and an ID. A node's ACL grants permissions
+//! to identities. In a requested ACL, the scheme `auth` stands for all users of the requesting
+//! connection. The children of a node do not inherit its ACL.
 //!
 //! Every member applies a write, but only one member knows the client's connection. So the command
 //! carries a [`Caller`]: the connection's identities, and those settings of its member which decide
 //! the result. For example, if only server 1 has `skipACL=yes`, then all members skip the ACL for a
 //! write that came through server 1. Members with different files thus still reach the same state.
 //!
-//! An ACL and a list of identities can both be long, and a multi can ask about the same ACL
-//! thousands of times. So a caller goes through each ACL only once, and remembers the result.
+//! An ACL and a list of identities can both be long, and a *multi*, ZooKeeper's transaction, can
+//! ask about the same ACL thousands of times. So a caller goes through each ACL only once, and
+//! remembers the result.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -201,7 +203,8 @@ impl<'a> Caller<'a> {
         if own & permissions != 0 { Ok(()) } else { Err(Code::NoAuth) }
     }
 
-    /// Returns the permissions that the ACL gives to this caller's own identities.
+    /// Returns the permissions that the ACL gives to this caller's own identities. Those that it
+    /// gives to everybody are not included.
     fn own_permissions(&self, acl: &Acl) -> i32 {
         visits::count(acl.len());
         let own = self.decoded.get_or_init(|| self.identities().collect());
@@ -326,6 +329,7 @@ impl<'a> Caller<'a> {
             // The form is `user:hash`. As in Java's `split`, colons at the end do not count.
             "digest" => entry.id.trim_end_matches(':').matches(':').count() == 1,
             "x509" => self.rules.has_x509 && entry.id.contains('='),
+            // Any ID is valid for `sasl`, if that is enabled. All other schemes are unknown.
             scheme => self.is_for_users(scheme),
         }
     }

@@ -1,8 +1,9 @@
 //! Finds a member for the agent, and sends requests to it.
 //!
-//! The members that an operator has once configured may all be replaced. So each renewal tells the
-//! agent the URLs of the present members, and the agent saves them. But an address that it has
-//! *learnt* can pass to a stranger while the agent is down. Hence:
+//! The members that an operator has once configured, the *endpoints*, may all be replaced. So each
+//! *renewal*, the periodic request that keeps the lease of the agent's node alive, tells the agent
+//! the URLs of the present members, and the agent saves them. But an address that it has *learnt*
+//! can pass to a stranger while the agent is down. Hence:
 //!
 //! 1. A learnt address gets no request, and so no token, until it has shown the known cluster ID.
 //!    With TLS, it must also pass the operator's authority.
@@ -10,8 +11,9 @@
 //! 3. Only a configured endpoint can bring a new ID, as after a restore. The agent takes that once
 //!    the old cluster is gone ([`Agent::may_move`]), and drops what it has learnt there.
 //!
-//! The agent uses one member at a time. Once a renewal fails, it says *hello* to all addresses, one
-//! shortly after the other, and takes the first that has a leader. So dead addresses cost no time.
+//! The agent uses one member at a time. Once a renewal fails, it sends a *hello*, which asks for
+//! the cluster ID and holds no token, to all addresses, one shortly after the other, and takes the
+//! first that has a leader. So dead addresses cost no time.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -314,14 +316,15 @@ impl<R: Runtime> Agent<R> {
     /// Whether the agent may give its cluster up for another one, after a search for a leader.
     fn may_move(&self) -> bool {
         // An election is no reason to give up the node's locks. So an agent that has had a renewal
-        // answered stays until it is cut off.
+        // answered stays until it is *cut off*, which is once half of its lease has passed without
+        // another answer.
         if !self.is_cut_off() && self.state().contact_at.is_some() {
             return false;
         }
 
         // Nor is a lost quorum, during which some old member still shows the old cluster ID. The
-        // endpoint may be that of a replaced member, which has passed to a stranger since. A
-        // restore, in contrast, begins with stopping all old members.
+        // endpoint that shows another ID may be that of a replaced member, which has passed to a
+        // stranger since. A restore, in contrast, begins with stopping all old members.
         !self.state().members.contacts.values().any(|contact| *contact == Contact::Shown)
     }
 
@@ -436,7 +439,9 @@ impl<R: Runtime> Agent<R> {
                 Ok(response) if lacks_connection(&response) => Ok(response),
                 Ok(response) => return Ok(response),
                 Err(error) => {
-                    // Only a renewal decides whether the member is left (invariant 4).
+                    // Only a failed renewal makes the agent turn to another member, or a program
+                    // could force that with its requests (agent invariant 4). So this merely brings
+                    // the next renewal forward.
                     self.must_renew.notify_one();
                     match error {
                         // The address moves back in the order, so the next round tries another.
@@ -475,14 +480,16 @@ impl<R: Runtime> Agent<R> {
         }
     }
 
+    /// Pauses before another attempt. Only [`RETRIES_AT_ONCE`] requests pause at a time, and the
+    /// others queue, so that many waiting requests do not flood the member with attempts.
     async fn pause_in_turn(&self, channel: &Channel) {
         let client = if let Channel::Client(name) = channel { name } else { "" };
         let _turn = self.retries.enter(client).await;
         self.runtime.pause(self.interval() / STAGGER_PARTS).await;
     }
 
-    /// Resolves when another member answers a renewal. Only that member is tested, so a request
-    /// that stayed with `member` might hang unnoticed.
+    /// Resolves when a member other than `member` answers a renewal. Renewals test only the member
+    /// in use, so a request that stayed with `member` might hang unnoticed.
     async fn until_left(&self, member: &Address) {
         let mut renewed_by = self.renewed_by.subscribe();
         loop {
@@ -503,7 +510,8 @@ fn cluster_id_in(response: &Response<Bytes>) -> Option<u64> {
     response.headers().get(CLUSTER_HEADER)?.to_str().ok()?.parse().ok()
 }
 
-/// Whether a member has refused a request because it is short of connections.
+/// Whether a member has refused a request because it is short of connections. Such a member also
+/// sends `Connection: close`, which tells this refusal from those of its other limits.
 fn lacks_connection(response: &Response<Bytes>) -> bool {
     response.status() == StatusCode::TOO_MANY_REQUESTS
         && response.headers().contains_key(header::CONNECTION)

@@ -5,6 +5,10 @@
 //! [`AgentIo`], a [`Prober`] and a [`Runtime`], so the simulator runs it too. [`serve`] runs it as
 //! a process.
 //!
+//! The *registry* is the agent's own record of its services and checks, and the *catalog* is the
+//! cluster's record of all nodes. A *renewal* is the periodic request that extends the lease. The
+//! agent is *cut off* once half of the lease has passed since the last renewal that was answered.
+//!
 //! Invariants:
 //! 1. The agent's registry decides what is on its node, and the catalog follows it.
 //! 2. A registration is acknowledged only once it is saved.
@@ -92,8 +96,8 @@ pub trait AgentIo: Send + Sync + 'static {
     fn resolve<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>>;
 
     /// Sends a request to a member, on a connection that only this `channel` uses. The future may
-    /// never end. If the request has a limiter's `Share` as an extension, that pays for the
-    /// response.
+    /// never end. If the request has a limiter's `Share` as an extension, the memory for the
+    /// response is charged to that share.
     fn send<'a>(
         &'a self,
         member: &'a Address,
@@ -175,7 +179,8 @@ pub struct Agent<R> {
     updating: tokio::sync::Mutex<()>,
     /// Held by the one program that waits for `updating`.
     publishing_edit: tokio::sync::Mutex<()>,
-    /// The last change that a save has tried to include, and the result of that save.
+    /// The value of `State::changes` that the last save has tried to include, and the result of
+    /// that save.
     saved: watch::Sender<(u64, Result<(), String>)>,
     must_save: Notify,
     must_update: Notify,
@@ -185,7 +190,7 @@ pub struct Agent<R> {
     has_left: Notify,
     /// Notified when a member has renewed the lease, or all have failed to.
     has_tried: Notify,
-    /// Ends the forwarded requests while the lease is in danger.
+    /// Ends the forwarded requests that need a quorum, while the agent is cut off.
     cut_off: Notify,
     failed_renewals: Warnings,
     failed_updates: Warnings,
@@ -209,7 +214,8 @@ struct State {
     running: BTreeMap<String, health::Running>,
     members: Members,
     permissions: Permissions,
-    /// The digests of the units in the catalog, or `None` unless the last renewal has succeeded.
+    /// The digests of the units in the catalog, or `None` unless the last renewal has succeeded. A
+    /// *unit* is a service instance with its checks, or one check of the node.
     catalog: Option<BTreeMap<UnitId, u64>>,
     status: NodeStatus,
     /// Whether the members refuse the agent's token.
@@ -220,7 +226,8 @@ struct State {
     /// The token in the token file, and those in the configuration files.
     own_token: Option<String>,
     tokens: Tokens,
-    /// Whether the files count on the cluster's authentication.
+    /// Whether the files count on the cluster's authentication. The agent then does not join a
+    /// cluster that has none.
     needs_authentication: bool,
     /// How many definitions in the files the agent cannot serve.
     left_out: usize,
@@ -309,7 +316,9 @@ impl<R: Runtime> Agent<R> {
         let saved =
             async || self.until_saved().await.map_err(|error| AgentError(error.to_string()));
         let renew = async {
-            // After a crash, an agent that has not saved its secret would count as a second one.
+            // The node's ID follows from the agent's random secret. If a crash lost the secret
+            // after the first renewal, the members would refuse the restarted agent as a second one
+            // for the same node.
             let has_joined = self.state().registry.cluster.is_some();
             if !has_joined {
                 saved().await?;

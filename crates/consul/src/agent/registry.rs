@@ -1,4 +1,9 @@
-//! The services and checks of an agent's host, which it saves as one document.
+//! The services and checks of an agent's host, which the agent saves as one document.
+//!
+//! They are kept by *units*: a service instance with all its checks, or one check of the node. An
+//! *update* sends one unit to the cluster's catalog, and the unit's *digest*, a hash, shows whether
+//! the catalog needs one. A *scope* is what a token may have the right to write: a service, or the
+//! node with its own checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +42,8 @@ pub(super) type Planned = (UnitId, Entry);
 
 #[derive(Default)]
 pub(super) struct Registry {
-    /// The node, and the agent's secret.
+    /// The node, and the agent's random secret, by which the members tell it from another agent
+    /// with the same node name.
     pub(super) sender: Sender,
     pub(super) membership: Membership,
     /// `None` until a member has first answered.
@@ -56,8 +62,10 @@ pub(super) struct Entry {
     /// its own.
     pub(super) token: Option<String>,
     /// Whether the instance is kept out of the catalog, because it has been critical for too long.
+    /// Such a *removed* instance stays in the registry, and returns if its checks recover. A
+    /// deregistered one has no entry.
     pub(super) is_removed: bool,
-    /// The digest that the unit has in the catalog.
+    /// The digest that the unit will have in the catalog, once that is up to date.
     #[serde(skip)]
     digest: u64,
     #[serde(skip)]
@@ -120,6 +128,8 @@ impl Registry {
         }
     }
 
+    /// Sets the node, and inserts each entry again, because its records name the node, and its
+    /// digest and size are not saved.
     pub(super) fn set_node(&mut self, node: Node) {
         self.sender.node = node;
         for (id, entry) in std::mem::take(&mut self.entries) {
@@ -175,8 +185,8 @@ impl Registry {
     fn update_of(&self, id: &UnitId, mut unit: Unit) -> Update {
         self.adopt(&mut unit);
 
-        // Others may change the tags in the catalog. By this hash, a member can tell whether the
-        // agent's own tags have changed too.
+        // With this option, others may change the tags in the catalog, and an update must not undo
+        // that unless the agent's own tags have changed. A member tells that by this hash.
         if let Some(instance) = &mut unit.instance
             && instance.enable_tag_override
         {
@@ -350,7 +360,7 @@ impl Registry {
         problems
     }
 
-    /// Returns the entry of `check`, with that check added or replaced.
+    /// Returns a copy of the entry to which `check` belongs, with that check added or replaced.
     pub(super) fn with_check(&self, check: Check) -> (UnitId, Entry) {
         let (id, mut entry) = self.without_check(&check);
         entry.unit.checks.insert(check.id.clone(), check);

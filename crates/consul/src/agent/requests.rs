@@ -75,7 +75,8 @@ impl<R: Runtime> HttpServer for Agent<R> {
     }
 }
 
-/// A query travels in an HTTP request, so the agent needs one address for a member, and has TLS.
+/// The agent forwards each DNS query inside an HTTP request. So it need not know the members' DNS
+/// ports, and the TLS of their HTTP ports protects queries too.
 impl<R: Runtime> DnsServer for Agent<R> {
     async fn resolve(
         self: &Arc<Self>,
@@ -141,7 +142,8 @@ impl<R: Runtime> Agent<R> {
         let require_node =
             || self.require_write(token.as_deref(), vec![Scope::Node(self.options.node.clone())]);
 
-        // The parser below is that of the members, so the agent's own endpoints come first.
+        // The parser below is that of the members, so the endpoints that an agent serves in its own
+        // way are matched before it.
         match (&head.method, endpoint) {
             (&Method::PUT, "reload") => {
                 require_node().await?;
@@ -176,7 +178,8 @@ impl<R: Runtime> Agent<R> {
                 self.edit(&Edit::Heartbeat(heartbeat), sent_token.as_deref()).await.and(done)
             }
             Call::Leave => {
-                // A stranger must not hold up the renewals, as an attempt to leave does.
+                // `leave` holds up the renewals of the lease until a member has answered. So the
+                // right is checked first, or a program without it could make the node fail.
                 require_node().await?;
                 self.leave(token.as_deref()).await.and(done)
             }
@@ -203,7 +206,8 @@ impl<R: Runtime> Agent<R> {
             return Err(Error::not_found("This is an agent, and not a member"));
         }
 
-        // While the node is refused, a session would depend on another host's lease, or on none.
+        // While the members refuse to renew this agent's lease, as when another agent has its
+        // node's name, a session would depend on another host's lease, or on none.
         match (&self.state().status, path) {
             (NodeStatus::Refused(error), "/v1/session/create") => Err(error.clone()),
             _ => Ok(()),
@@ -224,8 +228,10 @@ impl<R: Runtime> Agent<R> {
         parameters: &Parameters,
         body: Bytes,
     ) -> Result<Response<Bytes>> {
-        // An agent that is cut off fails requests at once. The holder of a lock repeats its query a
-        // few times before it stops, and must have stopped before the lease ends.
+        // The agent is *cut off* once half of its lease has passed without an answer to a renewal.
+        // It then fails requests at once, and does not let them time out: the holder of a lock
+        // stops its work only after a few failed queries, and must have stopped before the lease
+        // ends and frees the lock.
         let cut_off = || Err(Error::failed("No cluster leader can be reached"));
         let is_about_members = head.uri.path().starts_with("/v1/status/")
             || head.uri.path().starts_with("/v1/agent/members");
@@ -234,8 +240,8 @@ impl<R: Runtime> Agent<R> {
             return cut_off();
         }
 
-        // The limiter shares its resources between clients. All programs have the same address, so
-        // only their tokens tell them apart.
+        // The limiter gives each client a *share* of the connections and the memory. All programs
+        // have the same address, so only their tokens tell them apart.
         let sent_token = token_of(&head, parameters).map(String::from_utf8_lossy);
         let token = self.token_or_default(sent_token.as_deref());
         let channel = channel_of(token.as_deref());
@@ -270,7 +276,8 @@ impl<R: Runtime> Agent<R> {
             () = self.cut_off.notified(), if needs_quorum => cut_off(),
         };
 
-        // A token that no member has accepted must not give its sender a share of its own.
+        // A token that no member has accepted must not give its sender a share of its own, or a
+        // program could get any number of shares by inventing tokens.
         let is_accepted =
             response.as_ref().is_ok_and(|response| response.status() != StatusCode::FORBIDDEN);
         if !is_accepted && let Some(remote) = caller.remote {

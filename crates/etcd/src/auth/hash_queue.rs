@@ -138,8 +138,8 @@ impl HashQueue {
         while let Some(waiter) = state.waiting.pop() {
             match waiter.send(HashPermit(Some(Arc::clone(&self)))) {
                 Ok(()) => return,
-                // The client has disconnected. The permit must not pass itself on while the lock is
-                // held.
+                // The client has disconnected. The permit is emptied, because dropping a full one
+                // would call this function again, and deadlock on the lock.
                 Err(mut permit) => drop(permit.0.take()),
             }
         }
@@ -203,8 +203,9 @@ impl Group {
         waiter
     }
 
-    /// Removes the newest request of the largest group, if the group at `path` stays smaller even
-    /// with a new request (invariant 3). Returns whether it did.
+    /// Makes room for a new request at `path` (invariant 3): removes a request of the largest
+    /// subgroup, if that has at least two more than the new request's own subgroup. Returns whether
+    /// it did.
     fn evict_for(&mut self, path: &[u64]) -> bool {
         // At the end of the path, a request could only replace one of its own connection.
         let Some((key, rest)) = path.split_first() else { return false };

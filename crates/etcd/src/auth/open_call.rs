@@ -20,7 +20,8 @@ pub(crate) struct OpenCall {
     credentials: OwnedCredentials,
     /// The user at the last check; `None` if none has been identified yet.
     auth_info: Option<AuthInfo>,
-    /// The [auth version](ReadHandle::auth_version) of the last complete check.
+    /// The [auth version](ReadHandle::auth_version) of the last complete check. That number changes
+    /// with any user, role or permission, and is 0 while authentication is disabled.
     version: u64,
 }
 
@@ -41,6 +42,8 @@ impl OpenCall {
         credentials: Credentials<'_>,
         access: Access<'_>,
     ) -> Result<OpenCall, ApiError> {
+        // This reads the auth version before the check, so that a change during the check leads to
+        // another one.
         let mut call = OpenCall::new(api.store(), credentials);
         let (auth_info, _) = guard.authorize_caller(api, credentials, access).await?;
         call.auth_info = auth_info;
@@ -62,8 +65,9 @@ impl OpenCall {
         self.version = version;
     }
 
-    /// Authorises something new on the open call, such as a watcher. A stream cannot wait for a
-    /// read index, so a client whose token is not known here yet logs in again.
+    /// Authorises something new on the open call, such as a watcher. Other calls let a lagging
+    /// member catch up before it rejects a token, but a stream cannot wait for that. So a valid
+    /// token may be rejected here, and its client then logs in again.
     pub(crate) fn authorize_new<B: MemberApi>(
         &mut self,
         guard: &Guard,
@@ -145,8 +149,9 @@ impl OpenCall {
     }
 }
 
-/// The status of a call whose user was deleted or changed. etcd's clients recognise the text. With
-/// `Unavailable` instead of the text's own code, they log in again and resume.
+/// The status of a call whose user was deleted or changed. It has the text of `error`, which etcd's
+/// clients recognise, but the code `Unavailable` instead of the error's own, so that they log in
+/// again and resume.
 pub(crate) fn ended(error: ApiError) -> Status {
     Status::unavailable(error.text())
 }

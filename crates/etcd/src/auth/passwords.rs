@@ -70,6 +70,7 @@ impl Passwords {
         let cost = self.cost;
         let compare = move || matches(&password, hash.as_ref(), cost);
         let is_valid = self.work(api, requester, compare).await?;
+        // The queue favours this user's next logins from this address over invented names.
         if is_valid {
             self.queue.remember(requester.remote, requester.user);
         }
@@ -85,7 +86,8 @@ impl Passwords {
     ) -> Result<T, ApiError> {
         let permit = self.queue.permit(requester.remote, requester.user).await;
         let permit = permit.map_err(|Full| ApiError::TooManyRequests)?;
-        // The hash keeps its permit even if the client disconnects.
+        // A hash cannot be cancelled, so it keeps its permit even if the client disconnects.
+        // Otherwise a client could start any number of hashes at once by disconnecting.
         let work = move || {
             let _permit = permit;
             work()

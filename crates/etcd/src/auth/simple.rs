@@ -1,9 +1,11 @@
 //! etcd's simple tokens, signed so that every member can verify them, even after a restart.
 //!
-//! A token holds a user name and its creation time, signed with a key in the replicated state.
+//! A token holds its creation time, a user name and that user's *generation*, a number that changes
+//! with the password. Its *tag* signs these with a key in the replicated state. Each enabling of
+//! authentication brings a new key.
 //!
-//! As in etcd, each use restarts a token's lifetime. A member counts only the uses that it has
-//! seen.
+//! As in etcd, each use restarts a token's lifetime. Uses are not replicated, so a token that is in
+//! use at one member can expire at another.
 //!
 //! Invariants:
 //! 1. A token becomes invalid when authentication is disabled or the user's password changes.
@@ -42,7 +44,8 @@ type Tag = [u8; TAG_BYTES];
 pub(super) enum TokenError {
     /// The token was not signed with this key, or its user has changed since.
     Invalid,
-    /// The token is too old by this member's view of the cluster time.
+    /// The token is too old by this member's view of the cluster time. That view may be ahead of
+    /// the issuer's, so the caller may ask the leader for the time and try again.
     Expired,
 }
 

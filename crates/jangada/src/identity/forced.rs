@@ -1,13 +1,16 @@
 //! Forces a new cluster: after a permanent quorum loss, one member becomes the only voter. Only an
 //! operator can know that the others will never come back.
 //!
-//! Once the entry ([`Configuration::forced`]) is applied, the others count as removed. Committed
+//! The member appends a configuration with itself alone, the *forced entry*
+//! ([`Configuration::forced`]). Once that is applied, the others count as removed. Committed
 //! entries that this member lacks are lost. Its uncommitted entries are committed, since they may
-//! have been acknowledged. The entry begins a [history](Term::history), so sessions end there.
+//! have been acknowledged. The forced entry begins a [history](Term::history): its term jumps to
+//! the next block of terms, by which any reader of the log can tell that entries may be lost.
+//! Client sessions end there.
 //!
 //! # Lowering the term
 //!
-//! An impostor may have raised the term so far that no leader can be elected.
+//! A program that poses as a member may have raised the term so far that no leader can be elected.
 //! [`reset_inflated_term`] then lowers it. Raft forbids that for two reasons, and neither applies:
 //!
 //! - *The member could vote twice in one term.* It is now the only voter, and any member that it
@@ -177,8 +180,10 @@ pub fn force_single_member<D: Disk + Clone>(
     // This comes before any new entry, which would otherwise keep the inflated term in the log.
     reset_inflated_term(own, wal, recovered, applied_state).map_err(ForceError::Log)?;
 
-    // A member that is alone already needs no new configuration. It may be repeating a start that
-    // was interrupted, and must then not append the command a second time.
+    // A member that is alone already needs no new configuration. It still appends the command,
+    // which tells the state machine that writes may be lost, because its directory may be an older
+    // copy. But if it repeats a start that was interrupted, it must not append the command a second
+    // time.
     let mut decisions = Vec::new();
     if !is_alone {
         let configuration = forced_configuration(own, addresses, &recovered.configuration);
@@ -269,9 +274,10 @@ fn ends_with<D: Disk>(
         .is_some_and(|entry| entry.kind() == kind && entry.payload()[..] == payload[..]))
 }
 
-/// Clears the mark of a rolled-back disk: by forcing, the operator accepts what the member has
-/// forgotten. This must follow the forced entry, or a crash in between would let the member vote
-/// among its old peers.
+/// Clears the mark of a *rolled-back* disk, one that has turned out to be an older image. The mark
+/// keeps the member from voting, so it could never lead. By forcing, the operator accepts what the
+/// member has forgotten. This must follow the forced entry, or a crash in between would let the
+/// member vote among its old peers.
 fn end_recovery<D: Disk>(
     metadata: MemberMetadata,
     wal: &mut Wal<D>,
@@ -311,8 +317,8 @@ fn reset_inflated_term<D: Disk + Clone>(
         return Ok(());
     }
 
-    // The new term lies above that of the last entry, in which this member may have voted for
-    // another one.
+    // The term of the last entry will not do, because this member may have voted for another member
+    // in that term.
     let hard_state = HardState { term: Term(last.term.0 + 1), vote: Some(own) };
     *recovered = wal.begin_incarnation(applied_state.applied, hard_state)?;
     tracing::warn!(
@@ -324,7 +330,9 @@ fn reset_inflated_term<D: Disk + Clone>(
     Ok(())
 }
 
-/// Compares the advertised addresses with the log's. A single member's log is corrected at once.
+/// Compares the addresses that this member advertises with those that the configuration in its log
+/// lists for it. Peers normally have the list corrected. The only member of a cluster has none, so
+/// its log is corrected here.
 ///
 /// # Errors
 /// The disk fails.
@@ -364,7 +372,9 @@ fn move_alone<D: Disk>(
         return Ok(false);
     }
 
-    // The advertised addresses replace one particular list. Any other list takes precedence.
+    // `replaces` names the listed addresses from which the member has moved. Nothing matches if it
+    // has not moved, or if an operator has overruled the advertised addresses, which this must not
+    // undo.
     let listed = newest.addresses.get(&own);
     let is_replaced = listed.is_some_and(|listed| checksum_of(listed) == addresses.replaces());
     if !is_replaced {

@@ -1,7 +1,8 @@
 //! Entries that a member appends without an election, before it runs, to continue alone.
 //!
-//! `identity/forced.rs` does that for the root group, and explains what is lost. This module has
-//! the part that all groups share, and forces a hosted group while its host runs.
+//! `identity/forced.rs` does that for the *root group*, of which every host is a member, and
+//! explains what is lost. This module has the part that all groups share, and forces a *hosted
+//! group*, which is any other, while its host runs.
 
 use jangada_entry::{
     CONFIGURATION_VERSION, EntryBuilder, EntryType, ProposalId, encode_configuration,
@@ -20,8 +21,10 @@ const OTHER_WAYS: &str = "continue from another remaining member, or restore a b
 /// may be repeated. `command` comes before the new configuration, so a member that has applied the
 /// configuration has applied the command too.
 ///
-/// A recovering member is accepted, unlike in the root group, because one fault marks all members
-/// of a host. By forcing, the operator accepts what it may have forgotten.
+/// A *recovering* member, one that may have lost acknowledged entries, is accepted, unlike in the
+/// root group. The members of a host share one log, so a single fault can mark them all as
+/// recovering, and none could then be forced. By forcing, the operator accepts what the member may
+/// have forgotten.
 ///
 /// The inner error says why this member cannot continue alone. The log is then unchanged.
 pub(super) fn force_hosted<D: Disk>(
@@ -47,8 +50,8 @@ pub(super) fn force_hosted<D: Disk>(
     }
 
     // Two marks keep a member from voting: that it recovers lost entries, and that its disk was
-    // rolled back. The only voter must be rid of both. They are cleared only after the forced
-    // entry, or a crash in between would let the member vote among its old peers.
+    // rolled back to an older image. The only voter must be rid of both. They are cleared only
+    // after the forced entry, or a crash in between would let the member vote among its old peers.
     if recovered.recovering || metadata.is_rolled_back {
         wal.end_recovering_of(group)?;
         recovered.recovering = false;
@@ -103,7 +106,8 @@ impl Decision {
     }
 }
 
-/// Appends the entries of a forced recovery, with which the next [history](Term::history) begins.
+/// Appends the entries of a forced recovery, with which the next [history](Term::history) begins: a
+/// new block of terms, which shows that committed entries may be lost before it.
 pub(crate) fn begin_history<D: Disk>(
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
@@ -147,8 +151,9 @@ pub(crate) fn append_without_election<D: Disk>(
     };
     let entries: Vec<_> = decisions.iter().zip(last.index.0 + 1..).map(entry).collect();
 
-    // The member records a vote for itself, as if it had won the term. The log's identity is that
-    // of the root group, and a hosted group writes to the same log through a change.
+    // The member records a vote for itself, as if it had won the term. The log's own identity names
+    // the root group, whose batches it takes directly. A hosted group's batch must name its group,
+    // and `priority` does not apply to it.
     let hard_state = HardState { term, vote: Some(own) };
     let batch = Batch { hard_state, metadata: None, after: last.index, entries: &entries };
     if group == wal.identity().group {

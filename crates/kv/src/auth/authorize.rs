@@ -52,8 +52,12 @@ enum Verb {
 }
 
 impl AccessControl<'_> {
-    /// Checks an operation. It always succeeds while authentication is disabled, and fails with
-    /// [`KvError::AuthOldRevision`] if permissions changed after the token was issued.
+    /// Checks an operation. It always succeeds while authentication is disabled.
+    ///
+    /// The *auth revision* rises with each change of users or roles, and `auth_info` has the one at
+    /// which the caller was identified. A check of keys fails with [`KvError::AuthOldRevision`]
+    /// after any later change. A check for the role `root` does so only if the user was created or
+    /// got another password since, which the user's `generation` shows.
     pub(crate) fn permit(&self, auth_info: &AuthInfo, access: Access<'_>) -> Result<(), KvError> {
         let auth = self.auth;
         if !auth.is_enabled() {
@@ -81,9 +85,9 @@ impl AccessControl<'_> {
     /// Checks a request before a member proposes or serves it. Unlike [`AccessControl::permit`], it
     /// demands that the user exists even if the operation needs no permission.
     ///
-    /// The two differ only if a user is deleted or changes passwords while its request to grant or
-    /// revoke a lease without keys is on the way into the log. As in etcd, that request succeeds,
-    /// because it touches no key.
+    /// Only `permit` runs when a command is applied. So a request to grant a lease, or to revoke
+    /// one without keys, succeeds even if its user is deleted or changes passwords while it is on
+    /// the way into the log. etcd allows that too, because the request touches no key.
     pub(crate) fn admit(&self, auth_info: &AuthInfo, access: Access<'_>) -> Result<(), KvError> {
         // `permit` may allow these without looking at the user, because they may touch no key.
         let may_touch_no_key = matches!(
@@ -116,7 +120,8 @@ impl AccessControl<'_> {
             Command::Put(put) => self.permit_put(caller, put),
             Command::DeleteRange(delete) => self.auth.permit_delete(caller, delete),
             Command::Txn(txn) => self.permit(caller, Access::Txn(txn)),
-            // An imported state may lack a token key, which a member then proposes.
+            // A state imported from etcd may have authentication enabled, but no key to sign
+            // tokens. At the first login, a member then proposes a key, without a user.
             Command::Auth(AuthCommand::Enable { .. })
                 if auth_info.is_none() && self.auth.token_key().is_none() =>
             {
@@ -127,7 +132,7 @@ impl AccessControl<'_> {
             Command::Lease(LeaseCommand::Revoke { id }) => {
                 self.permit(caller, Access::LeaseWrite(*id))
             }
-            // Only the leader's lessor proposes these.
+            // Only the leader proposes these, as it times the leases.
             Command::Lease(LeaseCommand::Expire { .. } | LeaseCommand::Checkpoint { .. }) => Ok(()),
             Command::Compact { .. } | Command::BumpRevision { .. } | Command::Alarm { .. } => {
                 match auth_info {
@@ -136,6 +141,7 @@ impl AccessControl<'_> {
                     None => Ok(()),
                 }
             }
+            // Only members propose these, for their own records of members and backups.
             Command::Member(_) | Command::RemoveMemberAttributes(_) | Command::Lineage { .. } => {
                 Ok(())
             }

@@ -7,7 +7,7 @@
 //!    it, as does disabling authentication.
 //! 2. A user's ranges are always the merged ranges of the user's roles.
 //! 3. While authentication is enabled, the user `root` has the role `root`, and a token key exists.
-//!    An imported state gets its key at the first login.
+//!    A state imported from etcd gets its key at the first login.
 
 mod apply;
 mod authorize;
@@ -119,7 +119,8 @@ impl Auth {
         &self.roles
     }
 
-    /// Applies a changed row, and recomputes the ranges of the users that it affects (invariant 2).
+    /// Applies a changed row, which is the stored form of a user, a role or the settings.
+    /// Recomputes the ranges of the users that it affects (invariant 2).
     pub(crate) fn apply_row(&mut self, auth_row: &AuthRow) {
         match auth_row {
             AuthRow::Settings(settings) => {

@@ -87,7 +87,8 @@ impl AuthRow {
         Some(row.freeze())
     }
 
-    /// What this change adds to the running hash.
+    /// What this change adds to the *running hash*: the hash of all applied changes, which members
+    /// compare to detect that their states differ.
     pub(crate) fn digest(&self) -> u64 {
         // The key's checksum fills the upper half, and the row's the lower. A deletion counts as a
         // value that no 32-bit checksum has, so it differs from every write of that key.
@@ -150,6 +151,7 @@ impl Auth {
         for (row_key, row) in rows {
             let auth_row = AuthRow::decode(row_key.as_ref(), row.as_ref())?;
             // The auth revision starts at 1 and never falls, so a lower one shows a damaged row.
+            // `apply_row` would panic on it.
             if let AuthRow::Settings(settings) = &auth_row
                 && settings.revision < auth.settings.revision
             {

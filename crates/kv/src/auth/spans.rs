@@ -1,7 +1,8 @@
 //! A normalised union of key ranges.
 //!
 //! A request may cover keys that different permissions grant, so a user's ranges are merged before
-//! they are checked.
+//! they are checked. A *range* is etcd's pair of `key` and `range_end`, where an empty end means
+//! that key alone, and a zero byte means no end. A *span* has a plain start and end.
 //!
 //! Invariants:
 //! 1. Spans ascend, are not empty, and do not touch.
@@ -39,8 +40,8 @@ impl Spans {
         Spans(merged)
     }
 
-    /// Whether the spans contain every key of a range. An empty range counts as its first key, as
-    /// in etcd.
+    /// Whether the spans contain every key of a range. A range that ends at or before `key` has no
+    /// keys, and counts as `key` alone, as in etcd.
     pub(super) fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
         // Spans do not touch (invariant 1), so a single span has to contain the whole range.
         let Some(span) = self.last_starting_by(key) else { return false };

@@ -34,7 +34,7 @@ enum Phase {
     /// Waits until all hosts are known to be able to take a member.
     Checking(ProblemTimer, Option<Backup>),
     /// Waits for the initial member to run. This wait has no limit, because a backup may be of any
-    /// size.
+    /// size. The timer is for the check of the hosts that follows.
     Bootstrapping(ProblemTimer),
     /// Moves the group from the initial member to the requested hosts.
     Moving(Box<Move>),
@@ -108,7 +108,8 @@ impl GroupOperation for Create {
                 Phase::Deleting(delete, error) => {
                     return match ready!(delete.poll(context)) {
                         Ok(()) => Poll::Ready(Err(error.clone())),
-                        // `error` would tell the caller that the group is deleted.
+                        // The group may still exist, and `error` would tell the caller that it is
+                        // deleted.
                         Err(_) => Poll::Ready(Err(GroupError::InDoubt(group))),
                     };
                 }
@@ -130,12 +131,15 @@ fn check_hosts(
         return Poll::Ready(Err(GroupError::Host { host, problem: HostProblem::Full }));
     }
 
+    // A *level* is an encoded pair of versions: of this library's features and of the application's
+    // commands. An empty group begins with those that all hosts have agreed on and this host
+    // supports.
     let level = context.bootstrap_level();
     timer.check_hosts(&shared.hosts(), hosts, level, context.now_us()).map_err(unfit_host)
 }
 
 /// Waits for the initial member to run, and checks that the hosts support the versions that its
-/// state has. A *level* is such a set of versions, encoded.
+/// state has.
 fn check_initial_member(
     timer: &mut ProblemTimer,
     group: GroupId,

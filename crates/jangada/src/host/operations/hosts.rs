@@ -13,7 +13,9 @@ use crate::machine::versions::supports;
 /// once a second.
 pub(super) const GRACE_PERIOD_US: u64 = 3_000_000;
 
-/// Why `host` cannot take a new member at present, of a group with these encoded versions.
+/// Why `host` cannot take a new member at present. `rows` is what this host knows of each host,
+/// from its connection and its periodic *report*. `level` encodes the versions that the member's
+/// group uses, which the host's program must support.
 pub(super) fn problem(rows: &[HostRow], host: NodeId, level: u16) -> Option<HostProblem> {
     let Some(row) = rows.iter().find(|row| row.id == host) else {
         return Some(HostProblem::Unknown);

@@ -41,9 +41,11 @@ const PAUSE_US: u64 = 20_000;
 /// may wait behind many others. At the default rate, a host receives 350 GiB in this hour.
 const CATCH_UP_US_MAX: u64 = 3_600_000_000;
 
-/// The amount by which the generation rises for members that join a forced group. The lost members
-/// may have added members of which the survivor never heard, and a host refuses a generation that
-/// it has already had. So the new generation skips far past any that they can have used.
+/// The amount by which the [generation](hosts_of) rises for members that join a *forced* group: one
+/// in which an operator has made a survivor the only voter, after the loss of the majority. The
+/// lost members may have added members of which the survivor never heard, and a host refuses a
+/// generation that it has already had. So the new generation skips far past any that they can have
+/// used.
 const FORCED_GENERATIONS: u32 = 1 << 16;
 
 /// The operation `set_hosts`.
@@ -90,6 +92,8 @@ impl GroupOperation for Move {
     }
 
     fn poll(&mut self, context: &mut GoalContext<'_>) -> Outcome<()> {
+        // The caller's hosts count even during a withdrawal, because the original move may still
+        // complete first.
         let requested = match &self.withdrawal {
             Some(withdrawal) => &withdrawal.hosts,
             None => &self.wanted,
@@ -269,7 +273,9 @@ impl Move {
         checked.map_err(|(host, problem)| GroupError::Host { host, problem })?;
 
         // A configuration is in force as soon as it is appended. If it lacked a running majority,
-        // the group could commit nothing more, not even an entry that undoes the change.
+        // the group could commit nothing more, not even an entry that undoes the change. A request
+        // for the present voters, as in a withdrawal, is exempt, because the group depends on their
+        // majority already.
         let would_stall = self.wanted != voters && !is_majority_up(&rows, &self.wanted);
         // The leader also refuses if the wanted voters have no majority without those that are
         // recovering lost entries. Only the leader knows when that ends, so it is asked again.

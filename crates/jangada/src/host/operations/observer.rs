@@ -19,11 +19,12 @@ const SLOW_WORK_TIMEOUTS: u64 = 10;
 /// Follows the member of one group on this host, on behalf of one operation.
 pub(super) struct Observer {
     pub(super) group: GroupId,
-    /// The ID of the member that the operation saw first. If a later generation replaces that
-    /// member, the operation fails, because the new member knows nothing of the operation's
-    /// requests.
+    /// The ID of the member that the operation saw first. If that member is removed and the host
+    /// gets a new one for the group, the operation fails, because the new member knows nothing of
+    /// the operation's requests.
     member: Option<NodeId>,
-    /// Whether the member was its group's only voter by force, when the operation last saw it.
+    /// Whether the member was *forced* when the operation last saw it: made its group's only voter
+    /// by an operator, after the loss of the other members.
     was_forced: Option<bool>,
     /// Since when the member has had no leader, or has not been running.
     leaderless_since_us: Option<u64>,
@@ -68,9 +69,9 @@ impl Observer {
             return Poll::Ready(Err(GroupError::NotHere(group)));
         }
 
-        // The lost members may have carried out a request that the forced one has never received. A
-        // split that was repeated now would give its new group a second history. A member that was
-        // forced before the operation began is no such danger.
+        // The lost members may have carried out a request that the forced one has never received.
+        // If that was a split, repeating it now would make a second new group for the same half of
+        // the state. A member that was forced before the operation began is no such danger.
         let is_forced = status.configuration.forced;
         let was_forced = self.was_forced.replace(is_forced);
         if is_forced && was_forced == Some(false) {

@@ -5,9 +5,10 @@
 //! group's last change, and takes effect only if the group has not changed since. A split is itself
 //! such a change, so at most one of the proposals takes effect.
 //!
-//! Each proposal also names a new group of its own. A member that is forced to continue alone
-//! applies its whole log, perhaps with a proposal that the others had overwritten. If that named
-//! the same group as the proposal which took effect, the group would have two different beginnings.
+//! Each proposal also names a new group of its own. A member that an operator forces to continue
+//! alone, after the loss of its majority, applies its whole log, perhaps with a proposal that the
+//! others had overwritten. If that named the same group as the proposal which took effect, the
+//! group would have two different beginnings.
 //!
 //! The caller has chosen the two commands for the state that it saw, and they may be wrong after
 //! another split. For example, two callers split the keys `a` to `z`, one at `m` and one at `t`. If
@@ -24,7 +25,8 @@ use super::{GroupError, GroupOperation, Outcome};
 use crate::host::goal::GoalContext;
 use crate::member::{GroupChange, GroupId, ProposeError, Status};
 
-/// The commands of a split, and the version of their encoding.
+/// The commands of a split, and the version of their encoding. Both groups begin with the whole
+/// state. The old group then applies `left` and the new one `right`, to drop the other's half.
 pub(super) struct SplitCommands {
     pub(super) left: Bytes,
     pub(super) right: Bytes,
@@ -50,7 +52,8 @@ enum Phase {
     /// The member on this host has not applied the split yet. The value is the basis of the last
     /// proposal, if there was one.
     Proposing(Option<Index>),
-    /// The old group's member waits for this new group.
+    /// The old group's member applies nothing until this new group is *established*: a quorum of it
+    /// holds a copy of the state, and has committed an entry.
     Copying(GroupId),
     /// The old group serves again. The operation now looks at the new group's member.
     Established(GroupId),
@@ -205,8 +208,9 @@ impl Split {
             return Err(GroupError::Splitting(self.observer.group));
         }
 
-        // Ours may have come first, unseen within one step or one snapshot, because a member
-        // remembers only the last split. A member or tombstone of our new group proves that it did.
+        // Ours may have come first without our seeing it: a member remembers only the last split,
+        // and may have passed both between two polls, or by installing a snapshot. If this host has
+        // a member of one of our new groups, or the record of its removal, ours did come first.
         match self.new_groups.iter().find(|id| context.shared().row(**id).is_some()) {
             Some(&created) => Ok(created),
             None => Err(self.in_doubt()),
@@ -219,6 +223,8 @@ impl Split {
         let is_starting = match running(new_group, context) {
             Poll::Pending => true,
             Poll::Ready(Ok(Status { applied_state: applied, .. })) => {
+                // The member has applied nothing until it gets the old group's state. In that
+                // state, the split is pending until the member has applied its command.
                 let pending = applied.pending_split();
                 applied.applied.index == Index(0)
                     || pending.is_some_and(|pending| pending.new_group == new_group.0)
