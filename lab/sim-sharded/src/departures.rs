@@ -2,7 +2,8 @@
 //!
 //! The operator does what the guide says. After a loss, it forces the ranges, deletes the shards
 //! that have lost keys, and removes the lost hosts. It repeats each call until that succeeds, while
-//! the faults go on. One host never leaves, so that every client knows one that stays.
+//! the faults go on. One host stays, so that every client knows one, unless a recovery demands that
+//! the operator give up that very host.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -245,6 +246,10 @@ impl World {
         if !self.leaving.contains(host) && !self.servers.iter().any(has_reported) {
             self.journal.count("hosts given up");
             self.lose(&[*host]);
+            if *host == self.setup.survivor {
+                let remaining = self.servers.iter().find(|server| !server.is_gone);
+                self.setup.survivor = remaining.expect("a host has answered the operator").id;
+            }
         }
     }
 
