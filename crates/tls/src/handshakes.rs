@@ -335,6 +335,8 @@ mod tests {
         let mut said = [0; 5];
         stream.read_exact(&mut said).await.expect("the client speaks");
         stream.write_all(&said).await.expect("the client reads");
+        // The runtime may not know yet that the socket is writable, and TLS then only buffers.
+        stream.flush().await.expect("the client reads");
         assert_eq!(&client.await.expect("it does not panic"), b"hello");
         assert!(handshakes.in_progress.lock().expect("no panic").is_empty());
     }

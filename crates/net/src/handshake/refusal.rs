@@ -64,7 +64,8 @@ pub struct Refusal {
 
 impl RefusalCode {
     /// Whether dialling again cannot help, so that the rejected member itself must act: it recovers
-    /// if it is an older image, and otherwise stops.
+    /// if it is an older image, and otherwise stops. Whose word suffices for that is the member's
+    /// decision. For `Wiped`, one with committed entries waits for a majority of the voters.
     pub(crate) fn is_final(self) -> bool {
         use RefusalCode::{ClonedDirectory, OlderImage, Removed, Wiped};
         matches!(self, Removed | Wiped | ClonedDirectory | OlderImage { .. })
