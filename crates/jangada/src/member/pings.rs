@@ -353,7 +353,16 @@ impl<M: StateMachine> Member<M> {
             (are_valid && age_us < lifetime_us)
                 .then(|| reading.wall_ms.saturating_add(age_us / 1000))
         };
-        let is_pinged = |voter| results.peers.contains_key(&self.host_id(voter));
-        Clocks::compare(configuration, self.now.wall_ms, &clock_of, &is_pinged)
+
+        // A reading from before a pause is no reason to stop waiting for an agreement, because that
+        // voter's clock may have been corrected since.
+        let is_recent = |reading: Now| {
+            self.now.monotonic_us < reading.monotonic_us + self.options.election_timeout_us
+        };
+        let is_awaited = |voter| match results.peers.get(&self.host_id(voter)) {
+            Some(peer) => !are_valid || !peer.reading.is_some_and(is_recent),
+            None => false,
+        };
+        Clocks::compare(configuration, self.now.wall_ms, &clock_of, &is_awaited)
     }
 }

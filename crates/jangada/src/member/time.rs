@@ -61,12 +61,13 @@ pub(super) struct Clocks {
 }
 
 impl Clocks {
-    /// `clock_of` returns a voter's clock if that is known, and `is_pinged` whether it is asked.
+    /// `clock_of` returns a voter's clock if that is known, and `is_awaited` whether a new reading
+    /// of it can be expected soon.
     pub(super) fn compare(
         configuration: &Configuration,
         own_ms: u64,
         clock_of: &dyn Fn(NodeId) -> Option<u64>,
-        is_pinged: &dyn Fn(NodeId) -> bool,
+        is_awaited: &dyn Fn(NodeId) -> bool,
     ) -> Clocks {
         let voters = || configuration.voters.iter().chain(&configuration.outgoing).copied();
         let known = || voters().filter_map(clock_of);
@@ -90,7 +91,7 @@ impl Clocks {
 
         // Nobody can tell which clock is wrong, so each member reports its largest difference.
         let farthest_ms = known().filter(|_| reached_ms > 0).max_by_key(|ms| ms.abs_diff(own_ms));
-        let is_complete = voters().all(|voter| clock_of(voter).is_some() || !is_pinged(voter));
+        let is_complete = !voters().any(is_awaited);
         Clocks { agreed_ms, reached_ms, is_complete, offset_ms: farthest_ms.map_or(0, offset_from) }
     }
 }
@@ -327,7 +328,9 @@ mod tests {
     fn compare(clocks: &[Option<u64>]) -> Clocks {
         let configuration = Configuration::of_voters((0..clocks.len() as u64).map(NodeId));
         let clock_of = |voter: NodeId| clocks[voter.0 as usize];
-        Clocks::compare(&configuration, clocks[0].unwrap(), &clock_of, &|_| true)
+        Clocks::compare(&configuration, clocks[0].unwrap(), &clock_of, &|voter| {
+            clock_of(voter).is_none()
+        })
     }
 
     fn second(seconds: u64) -> Now {
