@@ -177,7 +177,7 @@ fn exit(cause: ExitCause) -> Result<(), RunError> {
         // It has stopped as intended, so that is no error.
         RunError::Node(NodeError::Ended(StopReason::Removed(_)))
         | RunError::MustStop(StopCause::Removed(_)) => {
-            tracing::warn!("the member has been permanently removed from the cluster");
+            tracing::info!("the member has been permanently removed from the cluster");
             eprintln!("jangada: {error}");
             Ok(())
         }
