@@ -362,10 +362,16 @@ impl Operator {
         let is_ours = |member: &SimMember| {
             Some(member.status().cluster_id) == cluster || self.world.checks.may_wait.get()
         };
+        // A server refuses a reconfig until its files have ended the standalone mode.
+        let is_standalone = |member: &SimMember| {
+            let ensemble = member.application().ensemble();
+            ensemble.is_some_and(|(ensemble, _)| file_of(&ensemble).list.is_empty())
+        };
         let sent = async || loop {
             let member =
                 pick(self.list.values()).and_then(|machine| self.world.member_on(*machine));
             if let Some(member) = member.filter(is_ours)
+                && !is_standalone(&member)
                 && timeout(PATIENCE.0, propose(&member, &command)).await.flatten().is_some()
             {
                 return;
