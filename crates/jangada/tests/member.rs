@@ -13,7 +13,8 @@ use jangada_entry::{Entry, EntryBuilder, EntryType, encode_configuration};
 use jangada_net::{ForwardRefusal, PeerMessage, Pong};
 use jangada_raft::{
     AppendOutcome, AppendResponse, Confirmation, HardState, HeartbeatResponse, Index, LogId,
-    LogIdRange, Message, NodeId, PreVoteResponse, ReadRound, RoleKind, Term, VoteResponse,
+    LogIdRange, Message, NodeId, PreVoteRequest, PreVoteResponse, ReadRound, RoleKind, Term,
+    VoteResponse,
 };
 
 use crate::single_member::{
@@ -498,6 +499,35 @@ fn a_forced_leader_ignores_a_leader_of_its_old_cluster_in_the_same_term() {
     let after = harness.member().status();
     assert_eq!((after.soft_state, after.last), (before.soft_state, before.last));
     assert_eq!(harness.observed, []);
+}
+
+/// Once the operator has added a member, the configuration in force no longer shows the recovery.
+/// The old members are still connected for a while, and a majority of them may start again.
+#[test]
+fn members_that_were_given_up_do_not_learn_the_term_of_the_forced_cluster() {
+    let (log, range) = (MemoryLog::default(), LogIdRange::empty(LogId::default()));
+    let mut harness = Harness::start_changed(log, range, Journal::default(), |start| {
+        start.hard_state.term = Term(2).next_history();
+        start.configuration =
+            Configuration { learners: vec![THREE], ..Configuration::of_voters([SELF]) };
+    });
+    harness.connect();
+    while harness.member().status().soft_state.role != RoleKind::Leader {
+        harness.sleep();
+    }
+
+    harness.sent.clear();
+    let request = Message::PreVoteRequest(PreVoteRequest { term: Term(3), last: at(9, 2) });
+    harness.step([
+        raft(TWO, request.clone()),
+        heartbeat(TWO, 3, 0),
+        append(TWO, 3, at(9, 2), 1, 9),
+    ]);
+    harness.step([raft(THREE, request)]);
+
+    let has_a_term = |message: &PeerMessage| message.term() != Term(0);
+    assert!(!harness.sent_to(TWO).any(has_a_term));
+    assert!(harness.sent_to(THREE).any(has_a_term), "a member that was kept must catch up");
 }
 
 /// The last copy of a state may be on a member that was about to be removed. Once it is forced, it

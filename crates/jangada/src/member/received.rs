@@ -89,7 +89,7 @@ impl<M: StateMachine> Member<M> {
             Some(_) => from != self.id || matches!(message, PeerMessage::Snapshot(_)),
             None => self.identities.is_verified(from),
         };
-        if !counts || self.has_given_up(from) {
+        if !counts || self.has_given_up(from) || self.is_from_earlier_history(from, &message) {
             return;
         }
         // A peer sends pings even if it does not hear this member, or follows another leader.
@@ -203,6 +203,15 @@ impl<M: StateMachine> Member<M> {
             // These are for the host. One without groups has nothing to answer.
             PeerMessage::Host(_) => {}
         }
+    }
+
+    /// Whether a server that is no member speaks in a [history](Term::history) before this one. A
+    /// response would tell it the term. With others that a forced recovery has given up, it could
+    /// then elect a leader above that term, whose log lacks the forced entry.
+    fn is_from_earlier_history(&self, from: NodeId, message: &PeerMessage) -> bool {
+        let term = message.term();
+        let is_earlier = term != Term(0) && term.history() < self.raft.term().history();
+        is_earlier && !self.raft.configuration().is_member(from)
     }
 
     /// Whether the request proves that its sender's log differs from this member's at or before
