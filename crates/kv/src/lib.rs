@@ -62,7 +62,7 @@ pub use data::validate::{
     TXN_DEPTH_MAX, TXN_OPS_FACTOR, check_delete, check_put, check_range, check_txn, cost,
     is_read_only, put_cost,
 };
-pub use data::versions::{CLUSTER_VERSION, COMMAND_VERSIONS, command_version_max};
+pub use data::versions::FIRST_COMMAND_VERSION;
 pub use engine::file::{
     Replacement, ReplacementFile, VALUES_DIRECTORY, in_smallest_pieces, open_file, open_storage,
     rename_corrupt_file, request_verification,

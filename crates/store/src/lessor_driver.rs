@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jangada_entry::EntryBuilder;
-use jangada_kv::{COMMAND_VERSION, Command};
+use jangada_kv::Command;
 use jangada_ops::{BackgroundTask, LeaderCallRouter, Runtime, Spawn};
 use jangada_raft::Term;
 use tokio::sync::Notify;
@@ -88,10 +88,10 @@ impl<R: Runtime> LessorDriver<R> {
     /// Proposes a command in the lessor's term, and reports the outcome to the lessor.
     async fn propose(self: Rc<Self>, proposal: LeaseProposal) {
         let LeaseProposal { number, term, command } = proposal;
-        let mut buffer = EntryBuilder::buffer(0);
-        Command::Lease(command).encode_into(&mut buffer);
+        let (command, mut buffer) = (Command::Lease(command), EntryBuilder::buffer(0));
+        command.encode_into(&mut buffer);
         let proposed =
-            self.member.handle().propose_in_term(buffer, COMMAND_VERSION, Term(term)).await;
+            self.member.handle().propose_in_term(buffer, command.version(), Term(term)).await;
         let applied = proposed.is_ok_and(|reply| reply.result.is_ok());
         {
             let mut lessor = self.lessor.borrow_mut();

@@ -8,7 +8,7 @@ use bytes::BytesMut;
 use jangada::raw::LeaderCallError;
 use jangada_entry::EntryBuilder;
 use jangada_kv::{
-    AlarmKind, COMMAND_VERSION, Command, KvError, MemberAttributes, ReadHandle, Reply,
+    AlarmKind, Command, FIRST_COMMAND_VERSION, KvError, MemberAttributes, ReadHandle, Reply,
 };
 use jangada_ops::membership::{self, Connection};
 use jangada_ops::prometheus::{Exposition, Kind};
@@ -101,7 +101,8 @@ impl Application for LocalStore {
     }
 
     fn unpublish_command(&self, member: u64) -> (BytesMut, u16) {
-        (encoded(&Command::RemoveMemberAttributes(member)), COMMAND_VERSION)
+        let command = Command::RemoveMemberAttributes(member);
+        (encoded(&command), command.version())
     }
 
     fn is_short_of_space(&self) -> bool {
@@ -211,14 +212,14 @@ fn expose_written_bytes(exposition: &mut Exposition) {
 
 impl<R: Runtime> Store for KvMember<R> {
     async fn propose(&self, command: Command) -> Result<Reply, RequestError> {
-        self.propose_and_wait(encoded(&command), COMMAND_VERSION).await
+        self.propose_and_wait(encoded(&command), command.version()).await
     }
 
     fn propose_encoded(
         &self,
         buffer: BytesMut,
     ) -> impl Future<Output = Result<Reply, RequestError>> + Send {
-        self.propose_and_wait(buffer, COMMAND_VERSION)
+        self.propose_and_wait(buffer, FIRST_COMMAND_VERSION)
     }
 
     fn store(&self) -> &ReadHandle {

@@ -61,8 +61,8 @@ impl<B: Runtime + Cluster + Store> MemberApi for B {}
 
 /// A member's replicated key-value store.
 pub trait Store {
-    /// Proposes a command encoded into an [`EntryBuilder::buffer`], and returns its result once
-    /// applied here.
+    /// Proposes a command of [the first version](jangada_kv::FIRST_COMMAND_VERSION) that is encoded
+    /// into an [`EntryBuilder::buffer`], and returns its result once applied here.
     ///
     /// # Errors
     /// See [`RequestError`].

@@ -289,7 +289,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// Proposes a command in an [`EntryBuilder::buffer`], without copying it. `version` is its
     /// encoding. It fails with [`ProposeError::UnsupportedVersion`] until the cluster has reached
-    /// that [`Handle::command_version`] and the [`StateMachine::required_cluster_version`].
+    /// that [`Handle::command_version`].
     ///
     /// # Panics
     /// If the buffer has no room for the entry's header.
@@ -342,7 +342,6 @@ impl<M: StateMachine> Handle<M> {
         if buffer.len() > ENTRY_BYTES_MAX {
             return Proposed::refused(self.shared.clone(), ProposeError::TooLarge);
         }
-        let level = M::required_cluster_version(version); // outside the lock, since it is user code
         // The payload's checksum is computed outside the lock, too.
         let (group, unnamed) = (self.shared.group, ProposalId::default());
         let builder = EntryBuilder::new(buffer, EntryType::Command, version, group, unnamed);
@@ -350,8 +349,7 @@ impl<M: StateMachine> Handle<M> {
         if inner.stopped {
             return Proposed::refused(self.shared.clone(), ProposeError::Stopped);
         }
-        let cluster = inner.status.applied_state.versions();
-        if cluster.feature_level < level || cluster.commands < version {
+        if inner.status.applied_state.versions().commands < version {
             return Proposed::refused(self.shared.clone(), ProposeError::UnsupportedVersion);
         }
         let queued_bytes = inner.queued_bytes + builder.entry_bytes();

@@ -84,17 +84,6 @@ pub trait StateMachine: Send + 'static {
     /// cluster.
     const CHECKSUM_INTERVAL: u64 = CHECKSUM_INTERVAL;
 
-    /// The lowest cluster version ([`FEATURE_LEVEL`](crate::raw::FEATURE_LEVEL)) at which commands of
-    /// this encoding may be proposed. For your own encodings, see
-    /// [`StateMachine::COMMAND_VERSION`].
-    #[must_use]
-    fn required_cluster_version(_version: u16) -> u16
-    where
-        Self: Sized,
-    {
-        0
-    }
-
     /// Where the state machine runs. Asked once, at the start.
     ///
     /// Methods are never called concurrently. [`StateMachine::is_essential`],

@@ -17,8 +17,9 @@ use super::auth::{AuthCommand, AuthInfo, RequestHeader};
 use super::lease::{LEASE_TAGS, LeaseCommand, decode_lease, encode_lease};
 use super::standby::{STANDBY_TAGS, StandbyCommand};
 use super::validate::TXN_DEPTH_MAX;
+use super::versions::FIRST_COMMAND_VERSION;
 
-/// The encoding version that this build writes.
+/// The newest encoding version that this build reads. It writes each [`Command::version`].
 pub const COMMAND_VERSION: u16 = 1;
 
 /// The highest revision that a bump gives a store. It leaves room for 2^62 more writes.
@@ -512,7 +513,7 @@ impl<'a, T, F: Fn(&'a [u8]) -> T> Reader<'a, F> {
         version: u16,
         keep: F,
     ) -> Result<Reader<'a, F>, DecodeError> {
-        if version != COMMAND_VERSION {
+        if !(FIRST_COMMAND_VERSION..=COMMAND_VERSION).contains(&version) {
             return Err(DecodeError::Version(version));
         }
         Ok(Reader { rest: payload, keep })

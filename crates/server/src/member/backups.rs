@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use bytes::{Bytes, BytesMut};
 use jangada_entry::EntryBuilder;
 use jangada_etcd::etcd_file::{StoreState, test_restore};
-use jangada_kv::{COMMAND_VERSION, Command};
+use jangada_kv::Command;
 use jangada_ops::TokioRuntime;
 use jangada_ops::backup::{Key, Location, Repository, Restorer, Schedule, Scratch, Subject};
 use jangada_store::{KvMember, Store};
@@ -57,8 +57,9 @@ impl Subject for StoreSubject {
 
     fn lineage_command(&self, expected: Bytes, lineage: String) -> (BytesMut, u16) {
         let mut buffer = EntryBuilder::buffer(expected.len() + lineage.len());
-        Command::Lineage { expected, lineage: lineage.into() }.encode_into(&mut buffer);
-        (buffer, COMMAND_VERSION)
+        let command = Command::Lineage { expected, lineage: lineage.into() };
+        command.encode_into(&mut buffer);
+        (buffer, command.version())
     }
 
     fn restorer(&self, stored_bytes: u64) -> io::Result<Restorer> {

@@ -113,6 +113,8 @@ fn contains_put(transaction: &TxnRequest) -> bool {
 impl StateMachine for KvMachine {
     type Reply = Reply;
 
+    const COMMAND_VERSION: u16 = jangada_kv::COMMAND_VERSION;
+
     /// Runs on the event thread, because commands take microseconds and reads have their own
     /// handle.
     fn placement(&self) -> Placement {
