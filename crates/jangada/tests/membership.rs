@@ -185,6 +185,30 @@ fn the_cluster_version_rises_once_every_member_supports_it() {
 }
 
 #[test]
+fn one_follower_holds_the_cluster_version_until_it_starts_without_that_option() {
+    let directory = tempfile::tempdir().expect("a folder");
+    let members = places(3);
+    let start = |id: u64| start(NodeId(id), &members, directory.path()).expect("up");
+    let nodes = [start(1), start(2)];
+    propose(&nodes[0], b"a");
+
+    let mut holding = config(NodeId(3), &members, directory.path());
+    holding.options.holds_version = true;
+    let third = Node::start(holding, Journal::default()).wait().expect("up");
+    // The leader has the third member's handshake before the first of these commands, and would
+    // raise the version before the second.
+    propose(&third, b"b");
+    propose(&third, b"c");
+    assert!(!third.handle().supports_version(FEATURE_LEVEL));
+
+    third.stop().wait().unwrap();
+    let third = start(3);
+    while !third.handle().supports_version(FEATURE_LEVEL) {
+        propose(&third, b"d");
+    }
+}
+
+#[test]
 fn a_member_that_lost_its_data_directory_stops_and_says_what_to_do() {
     let directory = tempfile::tempdir().expect("a folder");
     let members = places(3);

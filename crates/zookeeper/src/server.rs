@@ -400,6 +400,7 @@ fn open(
         u64::try_from(config.election_timeout.as_micros()).unwrap_or(u64::MAX);
     node.options.heartbeat_interval_us = node.options.election_timeout_us / HEARTBEATS;
     node.options.leader_wait_us += 2 * node.options.election_timeout_us;
+    node.options.holds_version = config.holds_cluster_version;
     let metrics = Arc::clone(&context.metrics);
     let syncs = context.service.with(|service| service.measurements.syncs.clone());
     node.sync_observer = Some(Box::new(move |took, bytes| {

@@ -56,6 +56,10 @@ pub struct Options {
     /// highest priority that is healthy and up to date, and stays where it is among equals. The
     /// members' priorities need no agreement, and may change with any restart. By default 0.
     pub priority: u32,
+    /// Whether this member keeps the cluster version from rising, so that the previous program can
+    /// still take the place of any member. One such member is enough. It does not hold the groups
+    /// of a host. By default `false`.
+    pub holds_version: bool,
 }
 
 impl Default for Options {
@@ -92,6 +96,7 @@ impl Default for Options {
             // Longer than a storage system needs to fail over.
             stall_abort_us: 60_000_000,
             priority: 0,
+            holds_version: false,
         }
     }
 }
@@ -113,6 +118,14 @@ impl Options {
             snapshot_window_bytes_max: share.min(options.snapshot_window_bytes_max),
             ..options
         }
+    }
+
+    /// The encoded [`Versions`](crate::raw::Versions) to which a member agrees, and which it
+    /// reports in its handshakes, if its program supports `level`.
+    #[must_use]
+    pub fn offered_level(&self, level: u16) -> u16 {
+        // The cluster version never falls, so a member that offers none leaves it as it is.
+        if self.holds_version { 0 } else { level }
     }
 
     /// Rejects options that cannot work, and caps the unlimited ones.

@@ -268,7 +268,7 @@ impl<M: StateMachine> Member<M> {
             identities: Identities::new(metadata.peer_incarnations),
             connections: Connections::default(),
             pings: Pings::of_root(now),
-            levels: Levels::new(start.level),
+            levels: Levels::new(start.level, &options),
             disk: StallDetector::new(now.monotonic_us),
             hashes: Hashes::default(),
             snapshots: SnapshotTransfers::new(saver, needed),

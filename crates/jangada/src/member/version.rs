@@ -2,7 +2,8 @@
 //! [`Versions`].
 //!
 //! An entry raises it as soon as all members support more. It never falls, since data written in
-//! the meantime may need it.
+//! the meantime may need it. An operator holds it by letting a member offer less than it supports
+//! ([`Options::holds_version`]).
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use jangada_raft::{NodeId, Term};
 
 use super::group::is_replaced;
 use super::proposals::{Submission, entry_builder};
-use super::{Member, StopReason};
+use super::{Member, Options, StopReason};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::members_of;
 use crate::machine::versions::{Versions, supports};
@@ -32,8 +33,9 @@ pub(super) struct Levels {
 }
 
 impl Levels {
-    pub(super) fn new(own: u16) -> Levels {
-        Levels { own, ceiling: own, peers: BTreeMap::new(), proposed: (Term(0), 0) }
+    pub(super) fn new(own: u16, options: &Options) -> Levels {
+        let ceiling = options.offered_level(own);
+        Levels { own, ceiling, peers: BTreeMap::new(), proposed: (Term(0), 0) }
     }
 
     /// Records the level of a hosted peer. One member for each host bounds the map.

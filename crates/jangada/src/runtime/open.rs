@@ -282,7 +282,7 @@ fn transport_config<M: StateMachine>(
         incarnation,
         advertised: directory.advertised(),
         seeds: config.seed_addresses(),
-        level: Versions::of::<M>().encode(),
+        level: config.options.offered_level(Versions::of::<M>().encode()),
         boots: boots.map_or(0, |boots| boots.count),
         peers: directory.peers(&member.peers()),
         limits: config.transport_limits.clone(),

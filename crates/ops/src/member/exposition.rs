@@ -74,6 +74,14 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
             .sample(&[], u8::from(is_changing));
     }
 
+    pub(super) fn expose_version(&self, exposition: &mut Exposition) {
+        let versions = self.handle().with_status(|status| status.applied_state.versions());
+        let help = "The newest formats in use. A build that lacks them does not start.";
+        let mut family = exposition.family("jangada_cluster_version", Kind::Gauge, help);
+        family.sample(&[("part", "features")], versions.feature_level);
+        family.sample(&[("part", "commands")], versions.commands);
+    }
+
     pub(super) fn expose_clock(&self, exposition: &mut Exposition) {
         let offset_ms = self.handle().with_status(|status| status.clock_offset_ms);
         let help = "How far this machine's clock is ahead of the time on which a majority agrees.";

@@ -599,6 +599,7 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
         self.application().expose(exposition);
         self.expose_full_disks(exposition);
         self.expose_membership(exposition);
+        self.expose_version(exposition);
         self.expose_clock(exposition);
         self.expose_snapshots(exposition);
         self.expose_peers(exposition);

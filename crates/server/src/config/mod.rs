@@ -211,6 +211,8 @@ pub struct Config {
     pub election_timeout: Duration,
     /// How much this member is preferred as the leader.
     pub leader_priority: u32,
+    /// Whether this member keeps the cluster version from rising.
+    pub holds_cluster_version: bool,
     /// Limits for clients.
     pub limits: Limits,
     /// The allowed CORS origins; `*` for all.
@@ -322,6 +324,7 @@ impl Config {
             election_timeout,
             leader_priority: u32::try_from(settings.integer("leader-priority"))
                 .expect("the table checks the range"),
+            holds_cluster_version: settings.flag("hold-cluster-version"),
             limits,
             cors: settings.list("cors").to_vec(),
             host_whitelist: settings.list("host-whitelist").to_vec(),

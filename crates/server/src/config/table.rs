@@ -91,6 +91,13 @@ const MEMBER: &[Setting] = &[
         "priority of this member; leadership moves to the healthy member with the highest priority",
     ),
     Setting::supported(
+        "hold-cluster-version",
+        Bool,
+        "false",
+        "keep new formats out of use after an upgrade, so that you can go back to the previous \
+         release",
+    ),
+    Setting::supported(
         "config-file",
         Path,
         "",

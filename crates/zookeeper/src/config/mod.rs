@@ -170,6 +170,8 @@ pub struct Config {
     pub(crate) unused_container_ms: i64,
     pub(crate) trust: Trust,
     pub(crate) election_timeout: Duration,
+    /// Whether this server keeps the cluster version from rising.
+    pub(crate) holds_cluster_version: bool,
     pub(crate) audit: Option<AuditSettings>,
     pub(crate) backup: Option<BackupSettings>,
     pub(crate) backup_key_file: Option<PathBuf>,
@@ -310,6 +312,7 @@ impl Config {
                 needs_no_snapshot: properties.switch("snapshot.trust.empty", false)?,
             },
             election_timeout: milliseconds(properties, "jangada.electionTimeout", 1000)?,
+            holds_cluster_version: properties.switch("jangada.holdClusterVersion", false)?,
             audit,
             backup: backup(properties)?,
             backup_key_file: properties.text("jangada.backup.keyFile").map(PathBuf::from),

@@ -80,7 +80,8 @@ impl EndpointStart {
     pub fn new(recovery: &Recovery, settings: &Settings, peers: PeerSettings) -> EndpointStart {
         let Recovery { recovered, metadata, record, own, .. } = recovery;
         let (cluster, member) = (settings.identity.cluster, NodeId(settings.identity.member));
-        let (incarnation, level) = (recovered.identity.incarnation, settings.level);
+        let incarnation = recovered.identity.incarnation;
+        let level = settings.member.offered_level(settings.level);
         let PeerSettings { members, mut seeds, key, mut peer_keys, .. } = peers;
         let newest = recovered.configurations.last().map_or(Index(0), |(index, _)| *index);
         let directory =
