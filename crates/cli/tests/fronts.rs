@@ -21,7 +21,7 @@ const HANG: Duration = Duration::from_secs(180);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a cluster is started on other ports, because another program may have taken one.
-const START_ATTEMPTS_MAX: usize = 5;
+pub(crate) const START_ATTEMPTS_MAX: usize = 5;
 
 /// The distance from a member's port for etcd's API to its port for Consul's, in `jangada dev`.
 const CONSUL_OFFSET: u16 = 8500 - 2379;
@@ -239,7 +239,7 @@ impl Drop for Cluster {
 }
 
 /// Repeats an attempt until it succeeds. Panics with its last error if the test hangs.
-fn until<T>(mut attempt: impl FnMut() -> io::Result<T>) -> T {
+pub(crate) fn until<T>(mut attempt: impl FnMut() -> io::Result<T>) -> T {
     let began = Instant::now();
     loop {
         match attempt() {
@@ -255,7 +255,7 @@ fn has_leader_metric(port: u16) -> io::Result<bool> {
 }
 
 /// Returns the body of a response with the status 200. HTTP/1.0 keeps it from being chunked.
-fn http(port: u16, method_and_path: &str, body: &str) -> io::Result<String> {
+pub(crate) fn http(port: u16, method_and_path: &str, body: &str) -> io::Result<String> {
     let headers = format!("Host: 127.0.0.1\r\nContent-Length: {}\r\n", body.len());
     let response = exchange(port, &format!("{method_and_path} HTTP/1.0\r\n{headers}\r\n{body}"))?;
     match response.split_once("\r\n\r\n") {
@@ -277,10 +277,10 @@ fn connect(port: u16) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-struct ZooKeeperSession(TcpStream);
+pub(crate) struct ZooKeeperSession(TcpStream);
 
 impl ZooKeeperSession {
-    fn open(port: u16) -> io::Result<ZooKeeperSession> {
+    pub(crate) fn open(port: u16) -> io::Result<ZooKeeperSession> {
         let mut session = ZooKeeperSession(connect(port)?);
         session.call(|out| {
             // The protocol's version and the last zxid, the timeout, and no session to resume.
@@ -293,7 +293,7 @@ impl ZooKeeperSession {
     }
 
     /// Returns the body of the reply, or its error code.
-    fn request(
+    pub(crate) fn request(
         &mut self,
         operation: i32,
         body: impl FnOnce(&mut Vec<u8>),

@@ -1,8 +1,9 @@
-//! Tests of the program `jangada` that need no other program. Those in the repository's folder
+//! Tests of the program `jangada` that need no program but `tar`. Those in the repository's folder
 //! `lab/tests` go much further, but need optimised code and third-party programs.
 
 mod exit_status;
 mod fronts;
+mod golden;
 
 use std::process::Command;
 

@@ -1,6 +1,7 @@
 //! The service with real sockets, threads and files, which the simulator replaces.
 
 mod counters;
+mod golden;
 mod jobs;
 mod port;
 

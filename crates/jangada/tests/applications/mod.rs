@@ -4,6 +4,7 @@ mod backups;
 mod checksums;
 mod durable;
 mod from_openraft;
+mod golden;
 mod groups;
 mod groups_page;
 mod large_state;
