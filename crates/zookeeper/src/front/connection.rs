@@ -29,7 +29,7 @@ use super::input::Input;
 use super::words;
 use crate::ensemble::ServerId;
 use crate::machine::Machine;
-use crate::member::{COMMAND_VERSION, Context, roster};
+use crate::member::{Context, FIRST_COMMAND_VERSION, roster};
 use crate::service::{Client, ConnectionId, Quorum, Receipt, Refusal, Step, Wait};
 
 /// How long a client may take to send its first frame, or to read the last output of a connection
@@ -263,7 +263,7 @@ impl<'a> Driver<'a> {
         self.receipts.retain(|(receipt, _)| !step.has_answered(*receipt));
         let last = step.proposals.len().saturating_sub(1);
         for (place, (receipt, command)) in step.proposals.drain(..).enumerate() {
-            let proposed = self.context.handle().propose_buffer(command, COMMAND_VERSION);
+            let proposed = self.context.handle().propose_buffer(command, FIRST_COMMAND_VERSION);
             if place == 0 || place == last {
                 self.receipts.push_back((receipt, proposed));
             }

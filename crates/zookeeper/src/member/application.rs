@@ -9,7 +9,7 @@ use jangada_ops::prometheus::{Exposition, Kind};
 use jangada_ops::{Application, Published, Usage};
 
 use super::roster::HasEnsemble;
-use super::{COMMAND_VERSION, server_of};
+use super::{FIRST_COMMAND_VERSION, server_of};
 use crate::ensemble::Ensemble;
 use crate::machine::Machine;
 use crate::service::Shared;
@@ -56,7 +56,7 @@ impl HasEnsemble for TreeApplication {
     }
 
     fn declare_command(&self, ensemble: &Ensemble) -> (BytesMut, u16) {
-        (Command::Declare(ensemble.to_string().into()).encode(), COMMAND_VERSION)
+        (Command::Declare(ensemble.to_string().into()).encode(), FIRST_COMMAND_VERSION)
     }
 }
 
@@ -81,7 +81,7 @@ impl Application for TreeApplication {
     /// Returns a command without effect, because there is nothing to unpublish. The command asks to
     /// collect the root, which is never due for collection.
     fn unpublish_command(&self, _member: u64) -> (BytesMut, u16) {
-        (Command::Collect { path: "/".into(), unused_ms: 0 }.encode(), COMMAND_VERSION)
+        (Command::Collect { path: "/".into(), unused_ms: 0 }.encode(), FIRST_COMMAND_VERSION)
     }
 
     /// Always false, because the library writes all files and monitors their disk itself.

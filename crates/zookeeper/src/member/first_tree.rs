@@ -20,7 +20,7 @@ use jangada_ops::{Cluster, Runtime};
 
 use super::bootstrap::Terms;
 use super::moving::Mover;
-use super::{COMMAND_VERSION, RunError};
+use super::{FIRST_COMMAND_VERSION, RunError};
 use crate::config::Config;
 use crate::ensemble::Ensemble;
 use crate::import::{self, FileSystem};
@@ -187,7 +187,7 @@ impl<F: FileSystem, S: VisitTransport, R: Runtime> Mover<'_, F, S, R> {
         // Each part that is applied makes room for the next.
         let mut proposals = tree
             .commands(own_attempt, &ensemble, origin)
-            .map(|command| member.handle().propose_buffer(command, COMMAND_VERSION));
+            .map(|command| member.handle().propose_buffer(command, FIRST_COMMAND_VERSION));
         let mut in_flight: VecDeque<_> = proposals.by_ref().take(PARTS_IN_FLIGHT).collect();
         while let Some(oldest) = in_flight.pop_front() {
             match (oldest.await, self.phase()) {

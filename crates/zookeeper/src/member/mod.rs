@@ -49,8 +49,9 @@ use crate::machine::Machine;
 use crate::service::Shared;
 use crate::service::audit::Audited;
 
-/// The version of the commands' encoding.
-pub(crate) const COMMAND_VERSION: u16 = 1;
+/// The version of the commands that every build knows. A new command is proposed with a higher one,
+/// which the state machine must declare as its `COMMAND_VERSION`.
+pub(crate) const FIRST_COMMAND_VERSION: u16 = 1;
 
 /// Why a server has failed to start, or has stopped on its own. No data is lost.
 #[derive(Debug, thiserror::Error)]

@@ -27,7 +27,7 @@ use super::bootstrap::bootstrap;
 use super::first_tree::Restore;
 use super::folder::Identity;
 use super::servers::Servers;
-use super::{COMMAND_VERSION, RunError, TreeApplication};
+use super::{FIRST_COMMAND_VERSION, RunError, TreeApplication};
 use crate::ensemble::Ensemble;
 use crate::import::{FileSystem, Files, ImportError};
 use crate::state::{Command, FirstTree, Origin, Phase, Position, State, Surplus};
@@ -259,7 +259,7 @@ impl<F: FileSystem, S: VisitTransport, R: Runtime> Mover<'_, F, S, R> {
 
     /// The state shows whether the command was applied.
     async fn propose(&self, command: &Command<'_>) {
-        let _ = self.member.propose_and_wait(command.encode(), COMMAND_VERSION).await;
+        let _ = self.member.propose_and_wait(command.encode(), FIRST_COMMAND_VERSION).await;
     }
 
     pub(super) fn with_state<T>(&self, look: impl FnOnce(&State) -> T) -> T {

@@ -17,7 +17,7 @@ use jangada_ops::{Cluster, Runtime, TokioRuntime};
 
 use super::first_tree::fetch_tree;
 use super::folder::{Folder, Identity};
-use super::{COMMAND_VERSION, Context, RunError};
+use super::{Context, FIRST_COMMAND_VERSION, RunError};
 use crate::config::{Address, ServerFiles};
 use crate::ensemble::{Ensemble, Server};
 use crate::service::{Health, Mode, Shared};
@@ -146,7 +146,7 @@ pub(crate) async fn expire_sessions(context: &Context) {
             // applied.
             drop(context.handle().propose_in_term(
                 command,
-                COMMAND_VERSION,
+                FIRST_COMMAND_VERSION,
                 Term(term.unwrap_or(0)),
             ));
         }
@@ -177,8 +177,9 @@ pub(crate) async fn collect(context: &Context) {
         for paths in paths.chunks(COLLECTED_MAX) {
             let commands =
                 paths.iter().map(|path| Command::Collect { path: path.into(), unused_ms });
-            let proposed = commands
-                .map(|command| context.handle().propose_buffer(command.encode(), COMMAND_VERSION));
+            let proposed = commands.map(|command| {
+                context.handle().propose_buffer(command.encode(), FIRST_COMMAND_VERSION)
+            });
             if let Some(last) = proposed.last() {
                 let _ = last.await;
             }
@@ -233,7 +234,7 @@ impl Subject for TreeSubject {
 
     fn lineage_command(&self, expected: Bytes, lineage: String) -> (BytesMut, u16) {
         let expected = String::from_utf8_lossy(&expected);
-        (Command::Lineage { expected, lineage: lineage.into() }.encode(), COMMAND_VERSION)
+        (Command::Lineage { expected, lineage: lineage.into() }.encode(), FIRST_COMMAND_VERSION)
     }
 
     fn restorer(&self, stored_bytes: u64) -> io::Result<Restorer> {
