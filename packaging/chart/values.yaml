@@ -73,6 +73,10 @@ backup:
 # wait, and never serve an empty cluster.
 neverStartEmpty: false
 
+# Set this in the upgrade to a new release, so that `helm rollback` can take you back. Unset it once
+# you trust that release. Its new formats then come into use, and the old one no longer starts.
+holdClusterVersion: false
+
 restore:
   # The backup from which the cluster starts if all members are empty. Of a URL that ends in /, it
   # takes the newest, so the value of backup.url lets the cluster survive the loss of all volumes.

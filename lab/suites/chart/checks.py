@@ -173,6 +173,10 @@ class Release:
 
         return until(members)
 
+    def pods_with(self, argument):
+        pods = json.loads(sh("kubectl get pods --output json"))["items"]
+        return sum(argument in pod["spec"]["containers"][0]["args"] for pod in pods)
+
     def lose_volumes(self, *numbers):
         pods = " ".join(f"pod/{self.name}-{number}" for number in numbers)
         claims = pods.replace("pod/", "pvc/data-")
@@ -261,9 +265,11 @@ class Chart(unittest.TestCase):
             step("a rolling restart")
             pods = "kubectl get pods --output jsonpath={.items[*].metadata.uid}"
             before, certificate = set(sh(pods).split()), release.secret("peer", "tls.crt")
-            release.upgrade("compaction.retention=2h")
+            self.assertEqual(release.pods_with("--hold-cluster-version=true"), 0)
+            release.upgrade("holdClusterVersion=true")
             until(lambda: before.isdisjoint(sh(pods).split()))
             self.assertEqual(release.settled(3), first)
+            self.assertEqual(release.pods_with("--hold-cluster-version=true"), 3)
             self.assertEqual(release.secret("peer", "tls.crt"), certificate)
             writer.check()
 

@@ -94,6 +94,9 @@
 {{- if .Values.neverStartEmpty }}
 {{- $_ := set $flags "never-start-empty" true }}
 {{- end }}
+{{- if .Values.holdClusterVersion }}
+{{- $_ := set $flags "hold-cluster-version" true }}
+{{- end }}
 {{- range $flag, $value := .Values.flags }}
 {{- $_ := set $flags $flag $value }}
 {{- end }}
