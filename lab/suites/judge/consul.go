@@ -5,8 +5,6 @@ import (
 	"math/rand"
 	"net/http"
 	"strings"
-	"sync"
-	"time"
 
 	consulapi "github.com/hashicorp/consul/api"
 
@@ -37,20 +35,15 @@ func consulCommand(m *testbed.Host, all []*testbed.Host) []string {
 	}
 }
 
-// consulLoad runs two clients at each member.
 func consulLoad(ctx context.Context, t *trial) {
-	var clients sync.WaitGroup
-	for _, m := range t.members {
-		for range 2 {
-			// The time limit is shorter than most faults, so that clients give up writes that may
-			// still take effect.
-			web := &http.Client{Timeout: 2 * time.Second, Transport: &http.Transport{}}
-			config := &consulapi.Config{Address: m.IP + ":8500", HttpClient: web}
-			c := consulClient{must(consulapi.NewClient(config)).KV(), t.staleReads}
-			clients.Go(func() { t.useRegisters(ctx, c, m.Name) })
-		}
-	}
-	clients.Wait()
+	t.useRegistersOverHTTP(ctx, func(m *testbed.Host, web *http.Client) client {
+		return consulClient{consulKV(m, web), t.staleReads}
+	})
+}
+
+func consulKV(m *testbed.Host, web *http.Client) *consulapi.KV {
+	config := &consulapi.Config{Address: m.IP + ":8500", HttpClient: web}
+	return must(consulapi.NewClient(config)).KV()
 }
 
 type consulClient struct {

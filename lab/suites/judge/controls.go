@@ -11,8 +11,9 @@ import (
 // runLiveControls runs clusters that must fail.
 func runLiveControls(name string) {
 	say("%s: a control with stale reads", name)
-	t := newTrial(name, []fault{followerIsolated, followerIsolated})
+	t := newTrial(name, apis[name], []fault{followerIsolated, followerIsolated})
 	t.staleReads = true
+	t.run()
 	t.mustFail("not linearizable")
 
 	for _, idle := range []fault{
@@ -20,14 +21,14 @@ func runLiveControls(name string) {
 		{name: "follower left alone", victims: aFollower},
 	} {
 		say("%s: a control with a fault that does nothing", name)
-		t = newTrial(name, []fault{idle})
+		t = newTrial(name, apis[name], []fault{idle})
 		t.effectPatience = 3 * time.Second
+		t.run()
 		t.mustFail("idle fault")
 	}
 }
 
 func (t *trial) mustFail(kind string) {
-	t.run()
 	if t.verdict.violations[kind] == nil {
 		t.fail("the control has not found %q", kind)
 	}

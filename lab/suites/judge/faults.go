@@ -158,12 +158,17 @@ var web = &http.Client{
 
 // reports returns whether the member answers with this line among its metrics.
 func (t *trial) reports(m *testbed.Host, line string) bool {
-	response, err := web.Get("http://" + m.IP + ":" + t.metricsPort + "/metrics")
+	return strings.Contains(t.metrics(m), "\n"+line+"\n")
+}
+
+// metrics returns nothing if the member does not answer.
+func (a api) metrics(m *testbed.Host) string {
+	response, err := web.Get("http://" + m.IP + ":" + a.metricsPort + "/metrics")
 	if err != nil {
-		return false
+		return ""
 	}
 	defer response.Body.Close()
 
 	metrics, _ := io.ReadAll(response.Body)
-	return strings.Contains(string(metrics), "\n"+line+"\n")
+	return string(metrics)
 }

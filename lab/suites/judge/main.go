@@ -1,5 +1,6 @@
 // Judge records what the Go clients of ZooKeeper and Consul see of three members under faults, and
-// checks those histories. See README.md.
+// checks those histories. See README.md. With -upgrade-from it tests an upgrade instead, which
+// ../upgrade/README.md describes.
 package main
 
 import (
@@ -22,7 +23,7 @@ import (
 
 var (
 	server   = flag.String("server", "jangada", "the program to test")
-	apiNames = flag.String("api", "zookeeper,consul", "the APIs to test")
+	apiNames = flag.String("api", "", "the APIs to test, separated by commas; by default all")
 	minutes  = flag.Int("minutes", 0, "after each API's first trial, begin more for this long")
 	pause    = flag.Duration("pause", 20*time.Millisecond, "a client's mean pause")
 	live     = flag.Bool("live-controls", true, "begin with the controls that need a cluster")
@@ -31,7 +32,7 @@ var (
 // patience bounds each wait for the cluster. It is far more than a busy machine needs.
 const patience = 90 * time.Second
 
-// An api is what differs between ZooKeeper and Consul.
+// An api is what a trial needs to know of one kind of server and its clients.
 type api struct {
 	// command returns the command line of a member, and writes the files that it names.
 	command     func(m *testbed.Host, all []*testbed.Host) []string
@@ -82,13 +83,13 @@ func main() {
 	flag.Parse()
 	testbed.Enter()
 	*server = must(filepath.Abs(must(exec.LookPath(*server))))
+	if *oldServer != "" {
+		runUpgrades()
+		return
+	}
 
-	names := strings.Split(*apiNames, ",")
+	names := chosen(apis)
 	for _, name := range names {
-		if _, known := apis[name]; !known {
-			fmt.Fprintln(os.Stderr, "-api must name zookeeper, consul or both")
-			os.Exit(2)
-		}
 		if *live {
 			runLiveControls(name)
 		}
@@ -100,13 +101,34 @@ func main() {
 	}
 }
 
+// chosen returns the names that -api selects among these.
+func chosen[T any](known map[string]T) []string {
+	all := slices.Sorted(maps.Keys(known))
+	if *apiNames == "" {
+		return all
+	}
+
+	names := strings.Split(*apiNames, ",")
+	for _, name := range names {
+		if !slices.Contains(all, name) {
+			fmt.Fprintln(os.Stderr, "-api must name some of", strings.Join(all, ","))
+			os.Exit(2)
+		}
+	}
+	return names
+}
+
 // runTrial injects every fault once, and ends the program unless the history passes.
 func runTrial(name string) {
 	say("%s: a trial", name)
-	t := newTrial(name, shuffled(faults))
+	t := newTrial(name, apis[name], shuffled(faults))
 	t.run()
-	requireCounts(t.required, &t.verdict)
+	t.mustPass(name)
+}
 
+// mustPass prints the verdict, and ends the program if that has violations or a control has none.
+func (t *trial) mustPass(name string) {
+	requireCounts(t.required, &t.verdict)
 	for _, what := range slices.Sorted(maps.Keys(t.verdict.counts)) {
 		fmt.Printf("%9d %s\n", t.verdict.counts[what], what)
 	}
@@ -119,9 +141,9 @@ func runTrial(name string) {
 	check(os.RemoveAll(t.folder))
 }
 
-func newTrial(name string, faults []fault) *trial {
+func newTrial(name string, a api, faults []fault) *trial {
 	return &trial{
-		api:            apis[name],
+		api:            a,
 		faults:         faults,
 		effectPatience: patience,
 		folder:         must(os.MkdirTemp("", "judge-"+name+"-")),
@@ -130,20 +152,31 @@ func newTrial(name string, faults []fault) *trial {
 }
 
 func (t *trial) run() {
-	for _, name := range []string{"m1", "m2", "m3"} {
-		t.members = append(t.members, testbed.NewHost(name, filepath.Join(t.folder, name)))
-	}
+	t.addHosts()
 	for _, m := range t.members {
 		m.Start(t.command(m, t.members)...)
 	}
+	t.underLoad(t.injectFaults)
+	t.finish()
+}
 
+func (t *trial) addHosts() {
+	for _, name := range []string{"m1", "m2", "m3"} {
+		t.members = append(t.members, testbed.NewHost(name, filepath.Join(t.folder, name)))
+	}
+}
+
+func (t *trial) underLoad(work func()) {
 	ctx, stop := context.WithCancel(context.Background())
 	var load sync.WaitGroup
 	load.Go(func() { t.load(ctx, t) })
-	t.injectFaults()
-	stop()
-	load.Wait()
+	defer load.Wait()
+	defer stop()
+	work()
+}
 
+// finish ends the members, and checks the history.
+func (t *trial) finish() {
 	for _, m := range t.members {
 		if !m.Runs() {
 			t.violate("crash", "%s: %s", m.Name, m.LastLogLine())

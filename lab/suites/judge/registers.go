@@ -5,11 +5,14 @@ import (
 	"fmt"
 	"math"
 	"math/rand"
+	"net/http"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/anishathalye/porcupine"
+
+	"jangada/tests/testbed"
 )
 
 // There are few registers, so that clients often meet at one. Each is empty at first.
@@ -17,8 +20,8 @@ var registers = []string{"r0", "r1", "r2", "r3"}
 
 func anyRegister() string { return registers[rand.Intn(len(registers))] }
 
-// A client reaches the registers through one of the APIs. A version is ZooKeeper's version, or
-// Consul's ModifyIndex.
+// A client reaches the registers through one of the APIs. A version is what a swap compares, such
+// as ZooKeeper's version or Consul's ModifyIndex.
 type client interface {
 	read(key string) (value string, version int64, err error)
 	write(key, value string) error
@@ -49,6 +52,22 @@ var registerCounts = []string{
 var uniqueValues atomic.Int64
 
 func uniqueValue() string { return fmt.Sprint(uniqueValues.Add(1)) }
+
+// useRegistersOverHTTP runs two clients at each member.
+func (t *trial) useRegistersOverHTTP(
+	ctx context.Context, connect func(*testbed.Host, *http.Client) client,
+) {
+	var clients sync.WaitGroup
+	for _, m := range t.members {
+		for range 2 {
+			// The time limit is shorter than most faults, so that clients give up writes that may
+			// still take effect.
+			c := connect(m, &http.Client{Timeout: 2 * time.Second, Transport: &http.Transport{}})
+			clients.Go(func() { t.useRegisters(ctx, c, m.Name) })
+		}
+	}
+	clients.Wait()
+}
 
 // useRegisters runs a writer, and a reader that goes on while a write hangs.
 func (t *trial) useRegisters(ctx context.Context, c client, member string) {
