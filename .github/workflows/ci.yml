@@ -119,6 +119,7 @@ jobs:
           - kubernetes
           - robustness
           - judge
+          - upgrade
           - powercut
           - soak
           - packages
@@ -151,6 +152,8 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+          # The step `upgrade` looks for the previous release among the tags.
+          fetch-depth: 0
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
