@@ -340,7 +340,8 @@ func (u *upgrade) checkOldBuildRefuses(m *testbed.Host, message string) {
 		hasServed := m.Runs()
 
 		if hasServed {
-			// Without a gauge, this attempt may have come before the rise.
+			// A host shows no version, so this attempt may have come before the rise. It may also
+			// have forwarded the put before it found out.
 			u.require(!u.front.isServer, "no refusal", "the old build serves on %s", m.Name)
 			m.Kill()
 		} else {

@@ -50,7 +50,8 @@ func shardsCommandOf(b build, m *testbed.Host, all []*testbed.Host) []string {
 	id := hostID(m, all)
 	words := []string{
 		filepath.Join(filepath.Dir(b.server), "sharded"), "serve", "--id", fmt.Sprint(id),
-		"--data-dir", m.Folder + "/data", "--address", typedAddress(m, id), "--http", m.IP + ":8000",
+		"--data-dir", m.Folder + "/data",
+		"--address", typedAddress(m, id), "--http", m.IP + ":8000",
 		"--range-bytes", fmt.Sprint(rangeBytes), "--round-ms", "250", "--pause-rounds", "4",
 	}
 
