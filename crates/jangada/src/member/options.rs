@@ -57,8 +57,8 @@ pub struct Options {
     /// members' priorities need no agreement, and may change with any restart. By default 0.
     pub priority: u32,
     /// Whether this member keeps the cluster version from rising, so that the previous program can
-    /// still take the place of any member. One such member is enough. It does not hold the groups
-    /// of a host. By default `false`.
+    /// still take the place of any member. The hold ends with its membership, and does not cover
+    /// the groups of a host. By default `false`.
     pub holds_version: bool,
 }
 
