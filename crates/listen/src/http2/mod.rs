@@ -240,10 +240,8 @@ where
         if received.is_any {
             self.keep_alive.heard();
         }
-        if self.calls.take_has_written() {
-            self.policy.forgive_pings();
-        }
-        self.policy.check(&received, self.calls.take_frames_sent()).map_err(End::Violation)?;
+        let (sent, has_written) = (self.calls.take_frames_sent(), self.calls.take_has_written());
+        self.policy.check(&received, sent, has_written).map_err(End::Violation)?;
         Ok(has_accepted || may_resume || wire.may_have_more())
     }
 

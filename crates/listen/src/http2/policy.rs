@@ -100,27 +100,31 @@ impl FramePolicy {
         }
     }
 
-    /// Notes that the client has been sent something. gRPC clients measure the bandwidth with a
-    /// ping in each round trip, for as long as data arrives.
-    pub(super) fn forgive_pings(&mut self) {
-        self.early_pings = 0;
-    }
-
-    /// Counts the frames of one round. Returns the debug data for a `GOAWAY` if they are too many.
-    pub(super) fn check(&mut self, received: &Received, sent: u64) -> Result<(), &'static str> {
-        if sent > 0 {
-            self.forgive_pings();
-            self.allowance += CONTROL_FRAMES_PER_RESPONSE * sent;
-        }
+    /// Counts the frames of one round. In it, `h2` was handed `sent` frames of responses, and
+    /// `has_written` a part of any. Returns the debug data for a `GOAWAY` if they are too many.
+    pub(super) fn check(
+        &mut self,
+        received: &Received,
+        sent: u64,
+        has_written: bool,
+    ) -> Result<(), &'static str> {
         if received.pings > 0 && !self.ping_interval_min.is_zero() {
             let now = Instant::now();
             let last = self.ping_last.replace(now);
             let is_early = last.is_some_and(|last| now - last < self.ping_interval_min);
             self.early_pings += received.pings - u64::from(!is_early);
-            if self.early_pings > EARLY_PINGS_MAX {
-                return Err("too_many_pings");
-            }
         }
+
+        // gRPC clients measure the bandwidth with a ping in each round trip, for as long as data
+        // arrives. A round that writes a large response may span many round trips.
+        if sent > 0 || has_written {
+            self.early_pings = 0;
+        }
+        if self.early_pings > EARLY_PINGS_MAX {
+            return Err("too_many_pings");
+        }
+
+        self.allowance += CONTROL_FRAMES_PER_RESPONSE * sent;
         if received.control_frames > self.allowance && self.topped_up.elapsed() >= CONTROL_INTERVAL
         {
             (self.allowance, self.topped_up) = (CONTROL_FRAMES_MAX, Instant::now());

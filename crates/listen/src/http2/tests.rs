@@ -9,6 +9,7 @@ use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
+use super::wire::Received;
 use super::*;
 use crate::{Limiter, Limits};
 
@@ -200,6 +201,18 @@ fn enhance_your_calm(text: &str) -> Vec<u8> {
 #[tokio::test]
 async fn a_client_that_pings_too_often_is_told_so_in_the_words_of_grpc() {
     assert!(answer_to(PING.repeat(4)).await.ends_with(&enhance_your_calm("too_many_pings")));
+}
+
+/// grpc-go 1.83 pings again whenever data follows the answer to its last ping. While a large
+/// response is written, that can happen several times before the connection counts the pings.
+#[test]
+fn pings_that_arrive_while_a_response_is_written_are_not_too_many() {
+    let mut policy = FramePolicy::new(&SETTINGS);
+    let mut received = Received::default();
+    received.pings = 4;
+
+    assert_eq!(policy.check(&received, 0, true), Ok(()));
+    assert_eq!(policy.check(&received, 0, false), Err("too_many_pings"));
 }
 
 /// Python's grpcio 1.62 sends such a reset for a call that is cancelled early, and etcd 3.7.5
