@@ -1,9 +1,9 @@
 //! Hosts that leave the cluster: one that is drained or removed, or several that are lost for good.
 //!
 //! The operator does what the guide says. After a loss, it forces the ranges, deletes the shards
-//! that have lost keys, and removes the lost hosts. It repeats each call until that succeeds, while
-//! the faults go on. One host stays, so that every client knows one, unless a recovery demands that
-//! the operator give up that very host.
+//! that have lost keys, adds hosts if too few remain, and removes the lost ones. It repeats each
+//! call until that succeeds, while the faults go on. One host stays, so that every client knows
+//! one, unless a recovery demands that the operator give up that very host.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use crate::executor::OUTSIDE;
 use crate::journal::{Name, Subject};
 use crate::machine::Observed;
 use crate::model::{Existence, SHARDS};
+use crate::network::address_of;
 use crate::operator::{ABANDONED, REPLICAS};
 use crate::process::{Death, Server};
 use crate::world::{Event, World};
@@ -286,7 +287,11 @@ impl World {
     fn remove_leaving_hosts(&mut self, is_last: bool) {
         let (client, hosts) = (self.operators_client(), self.leaving.clone());
         let stays = self.setup.departure == Departure::Drain;
+        let replacements = self.start_replacements();
         let removing = async move {
+            for host in replacements {
+                client.add_host(host, &address_of(host)).await?;
+            }
             for host in hosts {
                 if stays { client.drain(host).await? } else { client.remove_host(host).await? }
             }

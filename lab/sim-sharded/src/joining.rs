@@ -1,6 +1,6 @@
 //! A host that joins while the groups split and move.
 //!
-//! The host asks the founders for the member list until it finds itself there, as a node of the
+//! The host asks the older ones for the member list until it finds itself there, as a node of the
 //! library does. The operator adds it to the root group as a learner. The balancer then gives it
 //! ranges, possibly before all other hosts have heard of it.
 
@@ -9,6 +9,7 @@ use jangada_net::{ConfigurationTag, MemberList};
 use jangada_raft::{CatchUp, Configuration, MemberChange};
 
 use crate::network::address_of;
+use crate::operator::REPLICAS;
 use crate::world::{Event, World};
 
 /// The time until the operator asks for the new host, and until it asks again.
@@ -21,7 +22,7 @@ impl World {
 
     /// Whether this is a host, but no founder.
     pub(crate) fn is_new(&self, host: NodeId) -> bool {
-        (self.setup.founders() + 1..=self.setup.hosts).contains(&host.0)
+        (self.setup.founders() + 1..=self.servers.last_id().0).contains(&host.0)
     }
 
     pub(crate) fn has_yet_to_join(&self, host: NodeId) -> bool {
@@ -66,8 +67,21 @@ impl World {
         });
     }
 
+    /// Starts further hosts if the operator has had to give up so many that too few remain. Returns
+    /// all such replacements, which the operator must add.
+    pub(crate) fn start_replacements(&mut self) -> Vec<NodeId> {
+        while self.servers.iter().count() < REPLICAS {
+            let server = self.servers.add();
+            server.command_version = self.common_version;
+            let host = server.id;
+            self.journal.count("hosts replaced");
+            self.start(host);
+        }
+        self.servers.ids().into_iter().filter(|host| host.0 > self.setup.hosts).collect()
+    }
+
     pub(crate) fn ask_for_member_list(&mut self, host: NodeId) {
-        let seeds = self.founders().map(address_of).collect();
+        let seeds = (1..host.0).map(NodeId).map(address_of).collect();
         self.transports.ask(self.now_us(), host, address_of(host), seeds);
     }
 

@@ -208,8 +208,7 @@ impl World {
         })?;
         self.check_votes()?;
         for &group in directory.ranges.keys() {
-            let members = groups.get(&group).map_or(&[][..], Vec::as_slice);
-            check_range(group, members, self.voters_per_group())?;
+            check_range(group, groups.get(&group).map_or(&[], Vec::as_slice))?;
             self.check_place(group, groups[&group].iter().map(|own| host_of(own.id)).collect())?;
             require(!self.checker.is_suspended(group), RANGES_SERVE, Some(group), || {
                 "it was forced, and has not resumed".to_owned()
@@ -226,18 +225,13 @@ impl World {
         })
     }
 
-    /// Three, unless the operator has had to give up so many hosts that fewer remain.
-    fn voters_per_group(&self) -> usize {
-        let remaining = self.servers.iter().filter(|server| !self.leaving.contains(&server.id));
-        REPLICAS.min(remaining.count())
-    }
-
     /// Checks that the directory's votes are placed as the replicas of a range are.
     fn check_votes(&self) -> Result<(), Unrest> {
         let root = &self.servers[self.setup.survivor].root_configuration;
         let is_settled = !root.is_joint() && root.pending_voters.is_empty();
+        let remaining = self.servers.iter().filter(|server| !self.leaving.contains(&server.id));
         require(
-            is_settled && root.voters.len() == self.voters_per_group(),
+            is_settled && root.voters.len() == REPLICAS.min(remaining.count()),
             IS_PLACED,
             Some(GroupId::ROOT),
             || format!("it has {root:?}"),
@@ -346,17 +340,20 @@ impl World {
     }
 }
 
-/// Checks that the members of a range are exactly its `count` voters, and that they agree.
-fn check_range(group: GroupId, members: &[Status], count: usize) -> Result<(), Unrest> {
+/// Checks that the members of a range are exactly its three voters, and that they agree.
+fn check_range(group: GroupId, members: &[Status]) -> Result<(), Unrest> {
     let leader = members.iter().find(|member| member.soft_state.role == RoleKind::Leader);
     let Some(leader) = leader else {
         return require(false, RANGES_SERVE, Some(group), || "it has no leader".to_owned());
     };
     let membership = &leader.applied_state.membership;
     let voters = &membership.configuration().voters;
-    require(membership.is_settled() && voters.len() == count, RANGES_SERVE, Some(group), || {
-        format!("its leader has {:?}", membership.configuration())
-    })?;
+    require(
+        membership.is_settled() && voters.len() == REPLICAS,
+        RANGES_SERVE,
+        Some(group),
+        || format!("its leader has {:?}", membership.configuration()),
+    )?;
     for member in members {
         let host = host_of(member.id);
         require(voters.contains(&member.id), NOTHING_IS_LEFT, Some(group), || {
@@ -373,7 +370,7 @@ fn check_range(group: GroupId, members: &[Status], count: usize) -> Result<(), U
             format!("host {host} reports that it cannot serve")
         })?;
     }
-    require(members.len() == count, RANGES_SERVE, Some(group), || {
+    require(members.len() == REPLICAS, RANGES_SERVE, Some(group), || {
         format!("only {} of its voters exist", members.len())
     })
 }

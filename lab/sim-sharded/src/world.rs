@@ -134,6 +134,18 @@ impl Servers {
     pub(crate) fn ids(&self) -> Vec<NodeId> {
         self.iter().map(|server| server.id).collect()
     }
+
+    /// The highest ID that any host has had.
+    pub(crate) fn last_id(&self) -> NodeId {
+        NodeId(self.0.len() as u64)
+    }
+
+    /// Adds an empty machine with the next ID.
+    pub(crate) fn add(&mut self) -> &mut Server {
+        let host = NodeId(self.last_id().0 + 1);
+        self.0.push(Server::new(host));
+        &mut self[host]
+    }
 }
 
 impl Index<NodeId> for Servers {
