@@ -7,12 +7,15 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"os"
 	"os/signal"
 	"path/filepath"
 	"sync"
 	"syscall"
 	"time"
+
+	"google.golang.org/grpc/grpclog"
 )
 
 var (
@@ -67,6 +70,7 @@ func run() error {
 	defer fail(nil)
 	s := &soak{history: newHistory(), meter: newMeter(), fail: fail}
 	defer s.killAll()
+	grpclog.SetLoggerV2(grpclog.NewLoggerV2(io.Discard, io.Discard, grpcErrors{fail}))
 
 	if err := s.startCluster(ctx); err != nil {
 		return err
@@ -91,6 +95,15 @@ func run() error {
 
 	// Only a failure needs the members' data as evidence.
 	return os.RemoveAll(inOut("data"))
+}
+
+// grpcErrors fails the run at an error of the gRPC client, as when a member dismisses it. The
+// client would hide that by connecting again. A killed member causes only warnings.
+type grpcErrors struct{ fail context.CancelCauseFunc }
+
+func (g grpcErrors) Write(line []byte) (int, error) {
+	g.fail(fmt.Errorf("the gRPC client reports: %s", line))
+	return len(line), nil
 }
 
 // createDirectories refuses an existing directory, whose data and backups would join the run.
