@@ -130,6 +130,14 @@ pub struct Entry {
     pub(crate) avoided: Option<NodeId>,
 }
 
+impl Entry {
+    /// Whether the range has a replica on `host`, or its action is about to put one there.
+    pub(crate) fn uses_host(&self, host: NodeId) -> bool {
+        let planned = self.action.as_ref().map(Action::hosts).unwrap_or_default();
+        self.range.hosts.contains(&host) || planned.contains(&host)
+    }
+}
+
 /// A range, as its leader has seen it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Descriptor {
@@ -199,6 +207,14 @@ pub enum Action {
 }
 
 impl Action {
+    /// The hosts on which the action places replicas. A split names none.
+    fn hosts(&self) -> &[NodeId] {
+        match self {
+            Action::Split { .. } => &[],
+            Action::Place { hosts, .. } => hosts,
+        }
+    }
+
     /// Whether `range` has reached the goal.
     pub(crate) fn is_done(&self, range: &Descriptor) -> bool {
         match self {
@@ -423,7 +439,7 @@ impl Directory {
             Change::Plan { round: planned_in, .. } if planned_in != round => return None,
             Change::Plan { actions, removed, renewed_in_min, .. } => {
                 for (group, action) in actions {
-                    self.ranges.entry(group).and_modify(|entry| entry.action = Some(action));
+                    self.begin_action(group, action);
                 }
                 self.hosts.retain(|id, _| !removed.contains(id));
                 self.creations.retain(|_, creation| creation.renewed_in >= renewed_in_min);
@@ -457,6 +473,17 @@ impl Directory {
             Change::Adopt(_) => return None,
         }
         Some(Outcome::Done)
+    }
+
+    /// Records a planned action, unless it gives a replica to a draining host. The balancer planned
+    /// that before the drain began, and the drain may have ended by now.
+    fn begin_action(&mut self, group: GroupId, action: Action) {
+        let Some(entry) = self.ranges.get_mut(&group) else { return };
+        let is_draining = |host| self.hosts.get(host).is_some_and(|host| host.is_draining);
+        let mut new_hosts = action.hosts().iter().filter(|host| !entry.range.hosts.contains(host));
+        if !new_hosts.any(is_draining) {
+            entry.action = Some(action);
+        }
     }
 
     /// IDs follow the cluster's time, so that a client which has outlived its cluster cannot reach

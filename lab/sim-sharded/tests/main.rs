@@ -84,6 +84,8 @@ histories! {
     shards_serve_while_the_directory_has_no_quorum,
     deletion_waits_for_a_range_without_a_quorum,
     range_that_returns_serves_only_before_its_deletion_ends,
+    drain_waits_for_a_move_that_is_planned_to_its_host,
+    late_plan_moves_no_replica_to_a_drained_host,
     new_group_is_excused_if_one_of_its_two_voters_loses_its_disk,
     elections_are_the_same_with_and_without_the_fast_path,
     groups_are_created_and_moved_during_an_upgrade,

@@ -93,9 +93,8 @@ impl<S: Shard> Router<S> {
             return Err(if is_awaited { Error::unavailable(error) } else { error });
         }
         let listed = self.read(move |directory| {
-            let ranges = directory.ranges.values().map(|entry| &entry.range);
-            let ranges = ranges.filter(|range| !directory.is_deleting(&range.header));
-            ranges.filter(|range| range.hosts.contains(&host)).count()
+            let entries = directory.ranges.values().filter(|entry| entry.uses_host(host));
+            entries.filter(|entry| !directory.is_deleting(&entry.range.header)).count()
         });
         let running = self.groups.hosts().into_iter().find(|own| own.id == host && own.is_up);
         match listed

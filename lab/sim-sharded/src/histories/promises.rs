@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use jangada::driver::Job;
 use jangada::{GroupError, GroupId, GroupState, HostProblem, MemberProblem, NodeId, SessionError};
 use jangada_raft::Raft;
-use jangada_shards::driver::RangeCommand;
+use jangada_shards::driver::{Action, Change, Outcome, RangeCommand};
 use jangada_shards::{Client, Span};
 use jangada_sim::world::topology::Topology;
 
@@ -201,6 +201,41 @@ pub fn range_that_returns_serves_only_before_its_deletion_ends() -> Result<(), S
     })
 }
 
+/// A move to an empty host is planned, and has not begun when that host is drained. If the drain
+/// ended at once, the operator could remove the host just as it gets the replica.
+pub fn drain_waits_for_a_move_that_is_planned_to_its_host() -> Result<(), String> {
+    run(&|world, range| {
+        let client = world.client_of_reported_cluster()?;
+        world.plan_move(range, [A, B, D])?;
+        world.leaving = vec![D];
+        let drained = world.begin(OUTSIDE, async move { client.drain(D).await });
+        world.run_for(5 * SECOND_US)?;
+        world.expect(drained.borrow().is_none(), "a drain waits for a planned move")?;
+
+        world.has_agents = true;
+        let is_drained = world.wait("the drain", &drained)?.is_ok();
+        world.expect(is_drained, "the drain ends")?;
+        world.expect(world.servers[D].status(range).is_none(), "a drained host has no replica")
+    })
+}
+
+/// The balancer plans a move to an empty host, but its plan arrives only after that host's drain.
+pub fn late_plan_moves_no_replica_to_a_drained_host() -> Result<(), String> {
+    run(&|world, range| {
+        let client = world.client_of_reported_cluster()?;
+        world.plan_move(range, [A, B, C])?;
+        world.leaving = vec![D];
+        let drained = world.begin(OUTSIDE, async move { client.drain(D).await });
+        let is_drained = world.wait("the drain", &drained)?.is_ok();
+        world.expect(is_drained, "the drain ends")?;
+
+        world.plan_move(range, [A, B, D])?;
+        world.has_agents = true;
+        world.run_for(5 * SECOND_US)?;
+        world.expect(!world.has_had_member(D, range), "a drained host gets no replica")
+    })
+}
+
 /// A leader loses its quorum while a learner catches up. The learner never campaigns, and so names
 /// that leader for ever. It must go all the same, because its group belongs to no shard.
 pub fn learner_of_a_deposed_leader_goes_with_its_group() -> Result<(), String> {
@@ -297,6 +332,22 @@ impl World {
         self.run_for(SECOND_US / 2)?;
         self.has_agents = false;
         Ok(Client::on(self.runtime_beside(F, false), [F.to_string()]))
+    }
+
+    /// Ends the balancer's round with a plan that puts a range on `hosts`, and lets `A` lead it.
+    fn plan_move(&mut self, range: GroupId, hosts: [NodeId; 3]) -> Result<(), Stopped> {
+        let root = self.servers[A].running().root.clone();
+        let actions = vec![(range, Action::Place { hosts: hosts.to_vec(), leader: A })];
+        let outcome = self.complete(A, async move {
+            let round = root.read(|directory| directory.round).await.ok()?;
+            let plan = Change::Plan { round, actions, removed: Vec::new(), renewed_in_min: 0 };
+            root.propose(plan).await.ok()
+        })?;
+        self.expect(outcome == Some(Outcome::Done), "the directory takes the plan")
+    }
+
+    fn has_had_member(&self, host: NodeId, group: GroupId) -> bool {
+        self.servers[host].status(group).is_some() || self.has_tombstone(host, group)
     }
 
     fn restart_with(&mut self, hosts: &[NodeId], version: u16) -> Result<(), Stopped> {
