@@ -11,6 +11,7 @@ use jangada::{GroupError, GroupId, GroupState, GroupStatus, NodeId, ResponseFutu
 use jangada_shards::driver::RangeCommand;
 use jangada_shards::{Key, Span};
 
+use crate::departures::Departure;
 use crate::executor::OUTSIDE;
 use crate::journal::Subject;
 use crate::world::{Event, World};
@@ -130,6 +131,13 @@ impl World {
         hosts: &[NodeId],
         then: impl FnOnce(&mut World) + 'static,
     ) {
+        // The guide to groups forbids a move to a host that is being removed. The shard directory
+        // has not planned this move, so the host's drain could not wait for it.
+        let has_leaving_host = hosts.iter().any(|host| self.leaving.contains(host));
+        if has_leaving_host && self.setup.departure == Departure::Removal {
+            return;
+        }
+
         let Some(process) = &self.servers[host].process else { return };
         let (what, moved) = (format!("move to {hosts:?}"), process.groups.set_hosts(group, hosts));
         self.follow((host, group).into(), what, moved, |world, ()| then(world));
