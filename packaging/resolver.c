@@ -11,6 +11,6 @@
 #error "a static binary needs glibc 2.34 or later to resolve host names; build on Debian 12"
 #endif
 
-__attribute__((constructor)) static void use_built_in_resolvers(void) {
+[[gnu::constructor]] static void use_built_in_resolvers() {
     __nss_configure_lookup("hosts", "files dns");
 }

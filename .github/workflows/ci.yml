@@ -33,6 +33,9 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       # The compiled dependencies. .ci/run removes our own packages from that directory.
       - uses: actions/cache@v5
         with:
@@ -157,15 +160,25 @@ jobs:
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
-      - run: apt-get update && apt-get install -y iproute2 maven openjdk-17-jdk-headless python3-venv
+      - run: apt-get update && apt-get install -y iproute2
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: actions/setup-go@v6
         with:
-          go-version: stable
+          go-version: "1.27"
           cache: false
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
+      - uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: 3.10.3
       - run: .ci/nightly 20 "$STEP"
         env:
           STEP: ${{ matrix.step }}

@@ -25,6 +25,9 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: packaging/notes "$GITHUB_REF_NAME"
       - name: Name the image, in lower case as registries require
         id: image
@@ -59,6 +62,9 @@ jobs:
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: packaging/release --image "$IMAGE"
       - run: packaging/test --image "$IMAGE" --binaries target/dist
       - uses: actions/upload-artifact@v7
@@ -121,6 +127,9 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: actions/download-artifact@v8
         with:
           pattern: packages-*
