@@ -122,7 +122,7 @@ fn json(rng: &mut Rng) -> (String, Vec<u8>) {
             (path, body) =
                 ("/v3/kv/txn".to_owned(), format!(r#"{{"{name}":[{many}{{}}]}}"#).into_bytes());
         }
-        10 => body = vec![[b' ', b'{', b'"', b'1'][rng.usize(0..4)]; OVERSIZED_BYTES],
+        10 => body = vec![b" {\"1"[rng.usize(0..4)]; OVERSIZED_BYTES],
         _ => {
             let at = rng.usize(1..path.len());
             path.insert(at, char::from(rng.u8(b'!'..b'"')));

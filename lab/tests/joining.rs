@@ -55,7 +55,7 @@ impl Writers {
         let write = |member| {
             let (mut client, acknowledged) = (cluster.client(member), Arc::clone(&acknowledged));
             async move {
-                for number in 0.. {
+                for number in 0..u64::MAX {
                     let key = format!("load/{member}/{number}");
                     if client.put_key(&key, "").await.is_ok() {
                         acknowledged.lock().unwrap().push(key);

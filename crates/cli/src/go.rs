@@ -5,6 +5,8 @@
 use std::num::IntErrorKind;
 use std::time::Duration;
 
+use icu_properties::props::{EnumeratedProperty, GeneralCategory, GeneralCategoryGroup};
+
 /// The characters that Go escapes with a letter.
 const ESCAPES: [(char, u8); 9] = [
     ('a', 0x07),
@@ -39,13 +41,10 @@ pub(crate) fn quote(bytes: &[u8]) -> String {
     text + "\""
 }
 
-/// Rust escapes the same categories of Unicode as Go. It also escapes a combining mark, but only at
-/// the start of a string.
+/// As `strconv.IsPrint`: letters, marks, numbers, punctuation, symbols, and the space of ASCII.
 fn is_printable(letter: char) -> bool {
-    if letter.is_ascii() {
-        return !letter.is_ascii_control();
-    }
-    String::from_iter([' ', letter]).escape_debug().count() == 2
+    let unprintable = GeneralCategoryGroup::Separator.union(GeneralCategoryGroup::Other);
+    letter == ' ' || !unprintable.contains(GeneralCategory::for_char(letter))
 }
 
 /// Reads the string literal at the start of `text`, in double quotes or backquotes. Also returns

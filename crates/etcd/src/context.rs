@@ -200,7 +200,7 @@ impl<B: MemberApi> Context<B> {
 /// Work for another thread, without its types. With them, the tasks that wait for a grant and run
 /// the work would be compiled once for each of some sixty callers.
 ///
-/// This and its result are structs, because Rust 1.90 cannot prove that a future which holds the
+/// This and its result are structs, because the compiler cannot prove that a future which holds the
 /// bare trait objects is `Send`.
 struct Job(Box<dyn FnOnce() -> JobResult + Send>);
 

@@ -85,7 +85,7 @@ pub use machine::scrub::{Scrub, Scrubbed};
 pub use machine::slices::RangeSlices;
 pub use machine::writer::{EngineWriter, PIN_MS_MAX, StepResult};
 pub use machine::{ApplyError, MEMORY_BUDGET_MIN, Options, WriteHandle};
-pub use redb::StorageBackend;
+pub use redb::{BackendError, StorageBackend};
 pub use snapshot::chunk::ChunkError;
 pub use snapshot::restore::{RestoreError, RestoreState};
 pub use snapshot::stream::{CHUNK_BYTES, SnapshotStream};

@@ -113,6 +113,10 @@ impl Protocol {
         }
         let chosen: Vec<SupportedCipherSuite> =
             suites.iter().map(|name| suite(name)).collect::<Result<_, _>>()?;
+        #[cfg_attr(
+            not(feature = "aws-lc"),
+            expect(deprecated, reason = "ring lacks post-quantum key exchange; see ADR 9")
+        )]
         let mut provider = library::default_provider();
         if !chosen.is_empty() {
             provider

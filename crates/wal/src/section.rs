@@ -108,7 +108,7 @@ impl Summary {
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Summary {
+    fn decode(bytes: &[u8; SUMMARY_BYTES]) -> Summary {
         Summary {
             term: Term(u64_at(bytes, 0)),
             length: u32_at(bytes, 8),
@@ -251,7 +251,7 @@ impl Listed {
         let after = LogId { index: Index(take_number(bytes)?), term: Term(take_number(bytes)?) };
         let list_bytes = usize::try_from(take_number(bytes)?).ok()?.checked_mul(SUMMARY_BYTES)?;
         let list = bytes.split_off(..list_bytes)?;
-        let entries = list.chunks_exact(SUMMARY_BYTES).map(Summary::decode).collect();
+        let entries = list.as_chunks().0.iter().map(Summary::decode).collect();
         let mut base = None;
         if kind != SectionKind::Append {
             let recovered_at = Index(take_number(bytes)?);

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use jangada::{CommandBatch, DurableStateMachine, DurableView, Replicated, StorageError};
 use jangada_shards::{Client, Error, Key, KeyRanges, QueryContext, Shard, Span, Splittable};
-use redb::{Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition};
+use redb::{
+    CompactionMode, Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition,
+};
 use serde::{Deserialize, Serialize};
 
 const FILE: &str = "range.redb";
@@ -209,7 +211,7 @@ impl DurableStateMachine for Store {
         // This is left until now, so that its time is not added to the pause of the split.
         if std::mem::take(&mut self.needs_compaction) {
             self.database.begin_write()?.commit()?;
-            self.database.compact()?;
+            self.database.compact(CompactionMode::Balanced)?;
         }
         let mut transaction = self.database.begin_write()?;
         transaction.set_quick_repair(true);

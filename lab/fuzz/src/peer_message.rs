@@ -161,7 +161,7 @@ pub(crate) fn seal_for(group: u64, bytes: &mut [u8]) {
 
 fn seal_proposals(fixed: &mut [u8], payloads: &[u8]) {
     let mut payloads = payloads;
-    for proposal in fixed.get_mut(8..).unwrap_or_default().chunks_exact_mut(32) {
+    for proposal in fixed.get_mut(8..).unwrap_or_default().as_chunks_mut::<32>().0 {
         let length =
             u32::from_le_bytes([proposal[4], proposal[5], proposal[6], proposal[7]]) as usize;
         let Some((payload, rest)) = payloads.split_at_checked(length) else { return };

@@ -144,7 +144,7 @@ async fn route(
         let script = script.map_err(|error| (StatusCode::BAD_REQUEST, error))?;
         return Ok((JSON, script.run().to_json().into()));
     }
-    let found = Some(request.uri().path()).filter(|_| request.method() == Method::GET);
+    let found = (request.method() == Method::GET).then(|| request.uri().path());
     found.and_then(|path| get(path, opened)).ok_or((StatusCode::NOT_FOUND, "no such page".into()))
 }
 

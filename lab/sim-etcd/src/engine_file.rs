@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use jangada_kv::ValueFile;
 use jangada_sim::{DiskHandle, SimFile};
 use jangada_wal::File;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 /// The most bytes that the engine may write to a file between two syncs. A sync of the log waits
 /// for everything else that its disk has to write, and a disk of 100 MB/s takes 5 ms for this much.
@@ -48,30 +48,31 @@ impl ValueFile for EngineFile {
 }
 
 impl StorageBackend for EngineFile {
-    fn len(&self) -> io::Result<u64> {
-        self.file.length()
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.file.length()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read_at(offset, out)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.file.read_at(offset, out)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_length(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.file.set_length(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.unsynced_bytes.store(0, Ordering::Relaxed);
-        self.file.sync()
+        Ok(self.file.sync()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         // A large value is a single write, so only the earlier ones count.
         let bytes = self.unsynced_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         if bytes > UNSYNCED_BYTES_MAX {
-            return Err(io::Error::other(format!("a sync of {bytes} bytes holds up the log")));
+            let error = io::Error::other(format!("a sync of {bytes} bytes holds up the log"));
+            return Err(error.into());
         }
-        self.file.write_at(offset, &[data])
+        Ok(self.file.write_at(offset, &[data])?)
     }
 }
 

@@ -246,9 +246,9 @@ impl World {
         self: Rc<Self>,
         live: impl AsyncFn(&Rc<World>, Spawner) + Copy + 'static,
     ) {
-        for tick in 0.. {
+        for tick in (0..TICKS_PER_FAULT).cycle() {
             sleep(TICK).await;
-            if tick % TICKS_PER_FAULT == 0 {
+            if tick == 0 {
                 self.inject_faults();
             }
             self.checks.observe(&self);

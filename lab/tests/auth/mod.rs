@@ -43,8 +43,8 @@ fn a_token_is_valid_on_every_member_and_after_a_restart() {
         }
         let token = first.login("u").await.expect("the password is right");
         for round in 0..2 {
-            for member in 0..3 {
-                let mut asker = Asker::new(&cluster.members[member].client_url);
+            for (member, process) in cluster.members.iter().enumerate() {
+                let mut asker = Asker::new(&process.client_url);
                 let put = asker.ask(&Request::of("put a"), Some(&token)).await;
                 assert!(put.is_ok(), "round {round}, member {member}: {put:?}");
                 let get = asker.ask(&Request::of("get a"), Some(&token)).await;

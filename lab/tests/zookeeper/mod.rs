@@ -294,8 +294,8 @@ fn a_standalone_server_grows_and_shrinks_with_its_files() {
         })
         .await;
 
-        for number in 0..3 {
-            ensemble.servers[number].kill().await;
+        for server in &mut ensemble.servers[..3] {
+            server.kill().await;
         }
         ensemble.configure(0, 1, "");
         ensemble.servers[0].spawn(&["--force-new-cluster"]);

@@ -98,7 +98,7 @@ impl Warnings {
     pub(crate) fn is_due(&self, now: Duration) -> bool {
         let now_ms = now.as_millis() as u64;
         let next = |until_ms| (until_ms <= now_ms).then_some(now_ms + WARNING_INTERVAL_MS);
-        self.quiet_until_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+        self.quiet_until_ms.try_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }
 }
 

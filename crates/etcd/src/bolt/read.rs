@@ -301,10 +301,10 @@ impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
     }
 }
 
-fn elements(page: &[u8]) -> Result<impl Iterator<Item = &[u8]>, &'static str> {
+fn elements(page: &[u8]) -> Result<impl Iterator<Item = &[u8; ELEMENT_BYTES]>, &'static str> {
     let bytes = usize::from(u16_at(page, 10)) * ELEMENT_BYTES;
     let all = page.get(PAGE_HEADER_BYTES..PAGE_HEADER_BYTES + bytes);
-    Ok(all.ok_or("it counts more elements than it has room for")?.chunks_exact(ELEMENT_BYTES))
+    Ok(all.ok_or("it counts more elements than it has room for")?.as_chunks().0.iter())
 }
 
 /// The ranges of a leaf element's key and value in the page. The element begins at offset `at`.

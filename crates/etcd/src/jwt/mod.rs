@@ -98,7 +98,7 @@ impl Jwt {
         let family = algorithm.family();
         let signing = private.as_deref().map(|key| signing_key(family, key)).transpose()?;
         let verifying = match (family, &private, &public) {
-            (AlgorithmFamily::Hmac, Some(secret), _) => DecodingKey::from_secret(secret),
+            (AlgorithmFamily::Hmac, Some(secret), _) => verifying_key(family, secret)?,
             (AlgorithmFamily::Hmac, None, _) => {
                 return Err(problem("its sign-method needs priv-key, a file with the secret"));
             }
@@ -200,14 +200,18 @@ fn problem(text: impl Into<String>) -> JwtError {
 }
 
 fn read(path: &str) -> Result<Vec<u8>, JwtError> {
-    std::fs::read(Path::new(path)).map_err(|error| {
+    let key = std::fs::read(Path::new(path)).map_err(|error| {
         problem(format!("the key file {path} cannot be read: {error}")).caused_by(error)
-    })
+    })?;
+    if key.is_empty() {
+        return Err(problem(format!("the key file {path} is empty; write a key or secret to it")));
+    }
+    Ok(key)
 }
 
 fn signing_key(family: AlgorithmFamily, pem: &[u8]) -> Result<EncodingKey, JwtError> {
     let key = match family {
-        AlgorithmFamily::Hmac => Ok(EncodingKey::from_secret(pem)),
+        AlgorithmFamily::Hmac => EncodingKey::from_secret(pem),
         AlgorithmFamily::Rsa => EncodingKey::from_rsa_pem(pem),
         AlgorithmFamily::Ec => EncodingKey::from_ec_pem(pem),
         AlgorithmFamily::Ed => EncodingKey::from_ed_pem(pem),
@@ -223,7 +227,7 @@ fn signing_key(family: AlgorithmFamily, pem: &[u8]) -> Result<EncodingKey, JwtEr
 
 fn verifying_key(family: AlgorithmFamily, pem: &[u8]) -> Result<DecodingKey, JwtError> {
     let key = match family {
-        AlgorithmFamily::Hmac => Ok(DecodingKey::from_secret(pem)),
+        AlgorithmFamily::Hmac => DecodingKey::from_secret(pem),
         AlgorithmFamily::Rsa => DecodingKey::from_rsa_pem(pem),
         AlgorithmFamily::Ec => DecodingKey::from_ec_pem(pem),
         AlgorithmFamily::Ed => DecodingKey::from_ed_pem(pem),
@@ -254,7 +258,8 @@ mod tests {
     use std::path::PathBuf;
 
     fn keys() -> (tempfile::TempDir, PathBuf, PathBuf) {
-        let pair = rcgen::KeyPair::generate().expect("a key is made");
+        let pair =
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key is made");
         let folder = tempfile::tempdir().expect("a folder is made");
         let [private, public] = ["private", "public"].map(|name| folder.path().join(name));
         std::fs::write(&private, pair.serialize_pem()).expect("the folder can be written");
@@ -330,6 +335,7 @@ mod tests {
             ("sign-method=ES256".to_owned(), "names no pub-key"),
             ("sign-method=HS256".to_owned(), "needs priv-key"),
             ("sign-method=ES256,pub-key=/nowhere".to_owned(), "cannot be read"),
+            ("sign-method=HS256,priv-key=/dev/null".to_owned(), "is empty"),
             (format!("sign-method=RS256,pub-key={public}"), "pub-key is no PEM file"),
             (format!("sign-method=ES256,priv-key={public},pub-key={public}"), "priv-key is no PEM"),
             (

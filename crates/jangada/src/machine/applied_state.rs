@@ -251,8 +251,8 @@ impl AppliedState {
             None => (RECORD_VERSION, 0),
         };
         head[..2].copy_from_slice(&version.to_le_bytes());
-        for (place, word) in head[2..].chunks_exact_mut(8).zip(words) {
-            place.copy_from_slice(&word.to_le_bytes());
+        for (place, word) in head[2..].as_chunks_mut().0.iter_mut().zip(words) {
+            *place = word.to_le_bytes();
         }
         head[2 + RECORD_BYTES..].copy_from_slice(&self.version.to_le_bytes());
         let mut bytes = Vec::with_capacity(head.len() + group_bytes + self.membership.bytes.len());

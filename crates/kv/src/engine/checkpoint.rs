@@ -13,7 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
 
-use super::value_log::{BLOCK_BYTES, ValueDirectory, ValueFile, failed_sync};
+use super::file::failed_sync;
+use super::value_log::{BLOCK_BYTES, ValueDirectory, ValueFile};
 use super::written::FileKind;
 use super::{EngineError, io_error};
 
@@ -131,7 +132,7 @@ impl CheckpointFiles {
     /// Appends the last bytes, and syncs (invariant 1).
     pub(crate) fn finish(&self, file: &mut CheckpointFile, last: &[u8]) -> Result<(), EngineError> {
         file.write(last)?;
-        file.handle.sync_data().map_err(failed_sync)?;
+        file.handle.sync_data().map_err(failed_sync).map_err(io_error)?;
         let Checkpoint { number, bytes, .. } = file.checkpoint;
         self.lock().files.entry(number).and_modify(|file| file.bytes = bytes);
         self.retain(|_| true);

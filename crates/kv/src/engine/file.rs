@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use redb::StorageBackend;
-use redb::backends::FileBackend;
+use redb::{BackendError, StorageBackend};
 use rustix::fs::{AtFlags, Dir, Mode, OFlags};
 use rustix::io::Errno;
 
@@ -128,7 +127,7 @@ impl ValueDirectory for OpenFolder {
     }
 }
 
-/// A segment or a checkpoint. Unlike redb's own backend, it takes no lock.
+/// A file of the store. It takes no lock, because the member locks its whole data directory.
 #[derive(Debug)]
 struct PlainFile(Arc<File>);
 
@@ -149,24 +148,24 @@ impl ValueFile for PlainFile {
 }
 
 impl StorageBackend for PlainFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.metadata()?.len())
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read_exact_at(out, offset)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.0.read_exact_at(out, offset)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.0.set_len(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.sync_data()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(data, offset)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.write_all_at(data, offset)?)
     }
 }
 
@@ -267,8 +266,14 @@ fn open_backend(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     let mut options = std::fs::OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
     let file = Arc::new(options.open(path)?);
-    let backend = FileBackend::new(file.try_clone()?).map_err(std::io::Error::other)?;
+    let backend = PlainFile(Arc::clone(&file));
     Ok(Box::new(InPieces { kind: Some(FileKind::Table), ..InPieces::of_file(backend, file) }))
+}
+
+/// The error of a failed sync. It never reports a full disk, because the caller would then retry,
+/// and a failed sync leaves the disk's state unknown.
+pub(super) fn failed_sync(error: BackendError) -> BackendError {
+    io::Error::other(format!("the sync failed: {}", io::Error::from(error))).into()
 }
 
 /// The target time for the bytes of one sync. The log's syncs queue behind it, so a longer one
@@ -348,19 +353,19 @@ impl<B: ValueFile> ValueFile for InPieces<B> {
 }
 
 impl<B: StorageBackend> StorageBackend for InPieces<B> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.backend.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.backend.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.backend.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         #[expect(clippy::disallowed_methods, reason = "it paces a real file, and changes no state")]
         let (bytes, began) = (self.unsynced.swap(0, Ordering::Relaxed), Instant::now());
         self.backend.sync_data()?;
@@ -376,7 +381,7 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.backend.write(offset, data)?;
         if let Some(kind) = self.kind {
             kind.count_write(data.len());
@@ -387,10 +392,10 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
             return Ok(());
         }
         // Never retried: a failed sync leaves the disk's state unknown.
-        self.sync_data().map_err(|error| io::Error::other(format!("the sync failed: {error}")))
+        self.sync_data().map_err(failed_sync)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.backend.close()
     }
 }
@@ -434,26 +439,26 @@ mod tests {
     }
 
     impl StorageBackend for Syncs {
-        fn len(&self) -> io::Result<u64> {
+        fn len(&self) -> Result<u64, BackendError> {
             Ok(0)
         }
 
-        fn read(&self, _: u64, _: &mut [u8]) -> io::Result<()> {
+        fn read(&self, _: u64, _: &mut [u8]) -> Result<(), BackendError> {
             Ok(())
         }
 
-        fn set_len(&self, _: u64) -> io::Result<()> {
+        fn set_len(&self, _: u64) -> Result<(), BackendError> {
             Ok(())
         }
 
-        fn sync_data(&self) -> io::Result<()> {
+        fn sync_data(&self) -> Result<(), BackendError> {
             let found = self.written.swap(0, Ordering::Relaxed);
             self.largest.fetch_max(found, Ordering::Relaxed);
             std::thread::sleep(PIECE_TIME);
             Ok(())
         }
 
-        fn write(&self, _: u64, data: &[u8]) -> io::Result<()> {
+        fn write(&self, _: u64, data: &[u8]) -> Result<(), BackendError> {
             self.written.fetch_add(data.len() as u64, Ordering::Relaxed);
             Ok(())
         }

@@ -209,7 +209,7 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use redb::backends::InMemoryBackend;
-    use redb::{Database, StorageBackend, TableDefinition};
+    use redb::{BackendError, Database, StorageBackend, TableDefinition};
 
     use super::*;
 
@@ -220,25 +220,25 @@ mod tests {
     type Read = (u64, Vec<u8>);
 
     impl StorageBackend for Recorder {
-        fn len(&self) -> io::Result<u64> {
+        fn len(&self) -> Result<u64, BackendError> {
             self.0.len()
         }
 
-        fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
             self.0.read(offset, out)?;
             self.1.lock().expect("no test panics with the lock").push((offset, out.to_vec()));
             Ok(())
         }
 
-        fn set_len(&self, len: u64) -> io::Result<()> {
+        fn set_len(&self, len: u64) -> Result<(), BackendError> {
             self.0.set_len(len)
         }
 
-        fn sync_data(&self) -> io::Result<()> {
+        fn sync_data(&self) -> Result<(), BackendError> {
             Ok(())
         }
 
-        fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
             self.0.write(offset, data)
         }
     }

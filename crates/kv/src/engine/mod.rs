@@ -332,7 +332,8 @@ impl EngineError {
 /// The most that a member keeps for its process and its buffers, whatever the size of its index.
 const BESIDE_INDEX_MIB: u64 = 128;
 
-pub(crate) fn io_error(error: io::Error) -> EngineError {
+pub(crate) fn io_error(error: impl Into<io::Error>) -> EngineError {
+    let error = error.into();
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             EngineError::NoSpace(error.to_string())

@@ -12,7 +12,7 @@ use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 /// Writes are kept in blocks of this size. The engine's pages are not smaller.
 const BLOCK_BYTES: u64 = 4096;
@@ -51,7 +51,7 @@ impl Overlay {
         let there = usize::try_from(there).map_or(out.len(), |there| there.min(out.len()));
         let (inside, behind) = out.split_at_mut(there);
         behind.fill(0);
-        if inside.is_empty() { Ok(()) } else { self.file.read(offset, inside) }
+        if inside.is_empty() { Ok(()) } else { Ok(self.file.read(offset, inside)?) }
     }
 }
 
@@ -87,11 +87,11 @@ impl fmt::Debug for Overlay {
 }
 
 impl StorageBackend for Overlay {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.changes.lock().unwrap_or_else(PoisonError::into_inner).length)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.read_file(offset, out)?;
         let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         if changes.blocks.is_empty() {
@@ -105,21 +105,22 @@ impl StorageBackend for Overlay {
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         self.changes.lock().unwrap_or_else(PoisonError::into_inner).length = length;
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         for (number, within, part) in parts(offset, data.len()) {
             if !changes.blocks.contains_key(&number) {
                 if changes.blocks.len() == BLOCKS_MAX {
-                    return Err(io::Error::other("reading the store writes more than it should"));
+                    let error = io::Error::other("reading the store writes more than it should");
+                    return Err(error.into());
                 }
                 let mut block = vec![0; BLOCK_BYTES as usize];
                 self.read_file(number * BLOCK_BYTES, &mut block)?;
@@ -132,7 +133,7 @@ impl StorageBackend for Overlay {
     }
 
     /// Waits for reads in progress (invariant 2).
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         *self.open.write().unwrap_or_else(PoisonError::into_inner) = false;
         Ok(())
     }
@@ -161,7 +162,7 @@ mod tests {
         file.read(0, &mut found[..10_000]).expect("memory can be read");
         assert_eq!(found[..10_000], vec![1; 10_000]);
         overlay.close().expect("nothing to close");
-        let error = overlay.read(0, &mut [0]).expect_err("it is closed");
+        let error = overlay.read(0, &mut [0]).expect_err("it is closed").into();
         assert!(is_closed(&error), "{error}");
     }
 }

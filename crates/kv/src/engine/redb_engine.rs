@@ -12,12 +12,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use redb::{
-    CommitError, CursorError, Database, DatabaseError, Durability, ReadTransaction,
+    BackendError, CommitError, CursorError, Database, DatabaseError, Durability, ReadTransaction,
     ReadableDatabase, ReadableTable, StorageBackend, StorageError, TableDefinition, TableError,
     TransactionError, WriteTransaction,
 };
 
 use super::checkpoint::Checkpoint;
+use super::file::failed_sync;
 use super::guard::{Guarded, guarded, verified};
 use super::overlay::{Overlay, closed};
 use super::page_checksums::{PageChecksums, Purpose, reading_for, unwind_in_snapshot};
@@ -494,7 +495,7 @@ impl Snapshot for RedbSnapshot {
                 opened => opened.map_err(table_error)?,
             };
             let start = after.map_or(Bound::Unbounded, |key| Bound::Excluded(key.as_bytes()));
-            let rows = table.range::<&[u8]>((start, Bound::Unbounded)).map_err(storage_error)?;
+            let rows = table.range((start, Bound::Unbounded)).map_err(storage_error)?;
             for row in rows {
                 let (row_key, stored) = row.map_err(storage_error)?;
                 if visit(row_key.value(), stored.value())? == Next::Stop {
@@ -601,8 +602,8 @@ impl RedbSnapshot {
     ) -> Result<bool, EngineError> {
         let Some(gap) = self.pointers.gap_at(revision) else { return Ok(false) };
         let (middle, mut pointers) = (RowKey::new(revision, false), Vec::with_capacity(BLOCK_ROWS));
-        let before = table.range::<&[u8]>(..middle.as_bytes()).map_err(storage_error)?;
-        let after = table.range::<&[u8]>(middle.as_bytes()..).map_err(storage_error)?;
+        let before = table.range(..middle.as_bytes()).map_err(storage_error)?;
+        let after = table.range(middle.as_bytes()..).map_err(storage_error)?;
         for row in before.rev().take(BLOCK_ROWS / 2).chain(after.take(BLOCK_ROWS / 2)) {
             let (row_key, stored) = row.map_err(storage_error)?;
             if let Stored::Pointer(pointer) = Stored::decode(row_key.value(), stored.value())? {
@@ -999,16 +1000,17 @@ impl fmt::Debug for TrackedBackend {
 }
 
 impl StorageBackend for TrackedBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.backend.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let read = self.backend.read(offset, out);
-        read.and_then(|()| self.state.checksums.read(offset, out)).map_err(unwind_in_snapshot)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        let read = self.backend.read(offset, out).map_err(io::Error::from);
+        let verified = read.and_then(|()| self.state.checksums.read(offset, out));
+        Ok(verified.map_err(unwind_in_snapshot)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.state.check_writable()?;
         self.backend.set_len(len)?;
         self.state.size.store(len, Ordering::Relaxed);
@@ -1018,20 +1020,18 @@ impl StorageBackend for TrackedBackend {
 
     /// A failed sync leaves the disk's state unknown, so it is never retried, even if the disk was
     /// only full.
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.state.check_writable()?;
-        self.backend
-            .sync_data()
-            .map_err(|error| io::Error::other(format!("the sync failed: {error}")))
+        self.backend.sync_data().map_err(failed_sync)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.state.check_writable()?;
         self.state.checksums.write(offset, data);
         self.backend.write(offset, data)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.backend.close()
     }
 }

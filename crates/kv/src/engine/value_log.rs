@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use redb::StorageBackend;
 
 use super::checkpoint::CheckpointFiles;
+use super::file::failed_sync;
 use super::pointer::Location;
 use super::written::FileKind;
 use super::{EngineError, io_error};
@@ -125,7 +126,7 @@ impl Segment {
 
     fn read(&self, access: DiskAccess, offset: u64, out: &mut [u8]) -> io::Result<()> {
         match access {
-            DiskAccess::Allowed => self.file.read(offset, out),
+            DiskAccess::Allowed => Ok(self.file.read(offset, out)?),
             DiskAccess::Forbidden if self.file.try_read(offset, out) => Ok(()),
             DiskAccess::Forbidden => Err(io::ErrorKind::WouldBlock.into()),
         }
@@ -447,12 +448,6 @@ impl ValueLog {
     }
 }
 
-/// The error of a failed sync. It never reports a full disk, because the caller would then retry,
-/// and a failed sync leaves the disk's state unknown.
-pub(super) fn failed_sync(error: io::Error) -> EngineError {
-    io_error(io::Error::other(format!("the sync failed: {error}")))
-}
-
 fn incomplete(number: u64) -> EngineError {
     EngineError::Corrupted(format!(
         "values/{} is missing, too short, or in values.damaged",
@@ -514,7 +509,7 @@ impl Appender {
         }
         self.buffer.resize(self.buffer.len().next_multiple_of(BLOCK_BYTES as usize), 0);
         self.write(self.buffer.len())?;
-        self.segment().file.sync_data().map_err(failed_sync)
+        self.segment().file.sync_data().map_err(failed_sync).map_err(io_error)
     }
 
     fn write(&mut self, bytes: usize) -> Result<(), EngineError> {

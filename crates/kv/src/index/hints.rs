@@ -36,7 +36,8 @@ fn count_below(words: &[u64], word: u64) -> usize {
     if words.len() > STRIDE * STRIDE {
         return words.partition_point(|other| *other < word);
     }
-    let strides = words.chunks_exact(STRIDE).filter(|stride| stride[STRIDE - 1] < word).count();
+    let (whole, _) = words.as_chunks::<STRIDE>();
+    let strides = whole.iter().filter(|stride| stride[STRIDE - 1] < word).count();
     let rest = words[strides * STRIDE..].iter().take(STRIDE);
     strides * STRIDE + rest.filter(|other| **other < word).count()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use jangada_kv::{Replacement, Storage, StorageBackend, ValueDirectory};
+use jangada_kv::{BackendError, Replacement, Storage, StorageBackend, ValueDirectory};
 
 /// The engine's file, and the value log next to it.
 #[derive(Clone, Debug, Default)]
@@ -181,11 +181,11 @@ impl jangada_kv::ValueFile for ValueFile {
 }
 
 impl StorageBackend for ValueFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.0.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let mut values = self.0.values.lock();
         values.reads += 1;
         values.read_bytes += out.len();
@@ -197,20 +197,21 @@ impl StorageBackend for ValueFile {
         self.0.read(offset, out)
     }
 
-    fn set_len(&self, _: u64) -> io::Result<()> {
+    fn set_len(&self, _: u64) -> Result<(), BackendError> {
         unreachable!("the value log only appends")
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let File { bytes, synced, .. } = &mut *lock(&self.0.file);
         synced.extend_from_slice(&bytes[synced.len()..]);
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         assert_eq!(offset, self.len()?.next_multiple_of(4096), "no block is written twice");
         if let Some(room) = &mut self.0.values.lock().room {
-            *room = room.checked_sub(data.len() as u64).ok_or(io::ErrorKind::StorageFull)?;
+            let left = room.checked_sub(data.len() as u64);
+            *room = left.ok_or(io::Error::from(io::ErrorKind::StorageFull))?;
         }
         self.0.set_len(offset + data.len() as u64)?;
         self.0.write(offset, data)
@@ -267,15 +268,15 @@ impl Replacement for Directory {
 }
 
 impl StorageBackend for Disk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(lock(&self.file).bytes.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let mut file = lock(&self.file);
         file.reads += 1;
         if file.is_unreadable || file.failing_read == Some(file.reads) {
-            return Err(io::Error::other("the sector is unreadable"));
+            return Err(io::Error::other("the sector is unreadable").into());
         }
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         let bytes = file.bytes.get(start..start + out.len());
@@ -283,22 +284,22 @@ impl StorageBackend for Disk {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut file = lock(&self.file);
         if file.bytes_max.is_some_and(|bytes_max| len > bytes_max) {
-            return Err(io::ErrorKind::StorageFull.into());
+            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
         file.bytes.resize(usize::try_from(len).map_err(io::Error::other)?, 0);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut file = lock(&self.file);
         file.synced = file.bytes.clone();
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut file = lock(&self.file);
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         file.written_bytes += data.len();

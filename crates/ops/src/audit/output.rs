@@ -107,7 +107,7 @@ fn fill(file: &mut File, bytes_max: u64, lines: &mut &[u8]) -> io::Result<bool> 
 /// length.
 fn end_torn_line(file: &mut File) -> io::Result<u64> {
     let length = file.metadata()?.len();
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if length > 0 {
         file.read_exact_at(&mut last, length - 1)?;
     }

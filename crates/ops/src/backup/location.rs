@@ -152,6 +152,7 @@ fn bucket(url: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
 
     // The HTTP client takes the process's default provider of cryptography for TLS, which nothing
     // else sets or uses. An error only means that an earlier call has installed it.
+    #[expect(deprecated, reason = "ring lacks post-quantum key exchange; see ADR 9")]
     let _ = rustls::crypto::ring::default_provider().install_default();
 
     // These retries cover a brief outage, of about six seconds. The caller reports a longer one,

@@ -59,7 +59,6 @@ type Reports = Rc<RefCell<BTreeMap<u64, (Duration, Declaration)>>>;
 /// Registers the handler for the members' declarations. Returns the task that reports this
 /// member's, and acts on all of them while this member leads. Do not run it before
 /// [`Joiner::check_start`] has passed.
-#[must_use]
 pub fn reconciler<A: Application, R: Runtime, S: VisitTransport + 'static>(
     member: &LocalMember<A, R>,
     joiner: Joiner<S, R>,

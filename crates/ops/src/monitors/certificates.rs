@@ -27,7 +27,7 @@ pub(super) async fn watch(files: Vec<PathBuf>, metrics: Arc<Metrics>) {
     if files.is_empty() {
         return;
     }
-    for reads in 0.. {
+    for reads in (0..READS_PER_WARNING).cycle() {
         let files = files.clone();
         let read = move || {
             let of_file = |file: PathBuf| {
@@ -37,7 +37,7 @@ pub(super) async fn watch(files: Vec<PathBuf>, metrics: Arc<Metrics>) {
             files.into_iter().flat_map(of_file).collect::<Vec<_>>()
         };
         let found = tokio::task::spawn_blocking(read).await.unwrap_or_default();
-        if reads % READS_PER_WARNING == 0 {
+        if reads == 0 {
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
             let now = i64::try_from(now).unwrap_or(i64::MAX);
             found.iter().for_each(|(file, expiry)| warn(now, file, expiry));

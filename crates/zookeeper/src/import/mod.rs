@@ -372,7 +372,7 @@ fn password_of(session: i64) -> Password {
     const MULTIPLIER: i64 = 0x5_deec_e66d;
     let mut state = session ^ PASSWORD_SEED ^ MULTIPLIER;
     let mut password = Password::default();
-    for word in password.chunks_exact_mut(4) {
+    for word in password.as_chunks_mut::<4>().0 {
         state = state.wrapping_mul(MULTIPLIER).wrapping_add(11);
         word.copy_from_slice(&state.to_le_bytes()[2..6]);
     }

@@ -222,7 +222,7 @@ pub(super) fn all(shared: &Rc<RefCell<Shared>>, lockers: u64) -> Vec<(Io, Progra
                 Box::pin(watch(
                     io,
                     format!("{folder}/keys/{rest}"),
-                    Some(folder).filter(|_| rest.is_empty()),
+                    rest.is_empty().then_some(folder),
                 ))
             });
         }

@@ -496,7 +496,7 @@ impl Change {
             0 => Change::Disable,
             1..4 => Change::Enable,
             4 | 5 => {
-                let password = Some(password).filter(|_| choices.below(4) != 0);
+                let password = (choices.below(4) != 0).then_some(password);
                 Change::UserAdd(any(choices), password)
             }
             20..24 => {

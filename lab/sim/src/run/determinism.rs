@@ -189,7 +189,7 @@ impl<S: Replicated<Reply: Debug>> Copies<'_, S> {
     /// is written. The receiver has an older state, so a `load` that keeps some of it shows too.
     fn check_snapshots(&self) -> Result<(), Violation> {
         let (mut sender, mut receiver) = (self.start("a copy")?, self.start("a copy")?);
-        for round in self.entries.chunks_exact(BATCHES_PER_SNAPSHOT * BATCH_ENTRIES) {
+        for round in self.entries.as_chunks::<{ BATCHES_PER_SNAPSHOT * BATCH_ENTRIES }>().0 {
             let (before, after) = round.split_at(round.len() - BATCH_ENTRIES);
             sender.apply(before, BATCH_ENTRIES)?;
             let last = self.comparison.list(before.last());

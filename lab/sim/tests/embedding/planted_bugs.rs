@@ -352,7 +352,7 @@ impl DurableStateMachine for Queues {
 
     /// With a bug there is no checksum, so that the replies alone must reveal it.
     fn checksum(&self, _: u16) -> Result<Option<u64>, StorageError> {
-        Ok(Some(jangada::digest(&self.lengths()?)).filter(|_| self.bug == Bug::None))
+        Ok((self.bug == Bug::None).then_some(jangada::digest(&self.lengths()?)))
     }
 }
 

@@ -776,8 +776,8 @@ impl Service {
             call_events.push((id, CallEvent::Proposed(proposal_id)));
         }
         let begun = *call.begun.get_or_insert((applied, status.soft_state.term.0));
-        let offloaded_since =
-            Some(*call.arrived.get_or_insert(begun)).filter(|_| call.offloads > 0);
+        let arrived = *call.arrived.get_or_insert(begun);
+        let offloaded_since = (call.offloads > 0).then_some(arrived);
         let Poll::Ready(result) = polled else {
             // A call that wakes itself is still building its response.
             let goes_on = lock(&self.ready.calls).last() == Some(&id);
