@@ -512,9 +512,8 @@ fn metrics_address(properties: &mut Properties) -> Result<Option<Address>, Confi
 
 /// Reads the schedule of backups; `None` without `jangada.backup.url`.
 fn backup(properties: &mut Properties) -> Result<Option<BackupSettings>, ConfigError> {
-    let interval = properties.parsed::<humantime::Duration>("jangada.backup.interval")?;
-    let interval =
-        interval.map_or(Duration::from_secs(3600), Duration::from).max(Duration::from_secs(1));
+    let interval = properties.duration("jangada.backup.interval")?;
+    let interval = interval.unwrap_or(Duration::from_hours(1)).max(Duration::from_secs(1));
     let retention = Retention {
         last: properties.positive("jangada.backup.keep")?.unwrap_or(24),
         daily: properties.parsed("jangada.backup.keepDaily")?.unwrap_or(7),

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::Path;
 use std::str::FromStr;
+use std::time::Duration;
 
 use super::ConfigError;
 
@@ -47,6 +48,15 @@ impl Properties {
     ) -> Result<Option<T>, ConfigError> {
         let parse =
             |text: String| text.parse().map_err(|error| invalid(name, format!("{text}: {error}")));
+        self.text(name).map(parse).transpose()
+    }
+
+    /// Removes a setting and returns it as a duration, which is written as in the server's flags.
+    pub(super) fn duration(&mut self, name: &str) -> Result<Option<Duration>, ConfigError> {
+        let parse = |text: String| {
+            let advice = || invalid(name, format!("{text}: write a duration such as 30m or 24h"));
+            jangada_ops::parse_duration(&text).ok_or_else(advice)
+        };
         self.text(name).map(parse).transpose()
     }
 

@@ -96,6 +96,15 @@ fn what_is_left_out_is_refused_by_name() {
 }
 
 #[test]
+fn the_interval_of_backups_needs_a_unit() {
+    let lines =
+        |text| format!("clientPort=1\njangada.backup.url=/b\njangada.backup.interval={text}");
+    let backup = read(&lines("1h30m"), "").expect("valid").backup.expect("it is on");
+    assert_eq!(backup.interval, Duration::from_mins(90));
+    assert!(refusal(&lines("90"), "").contains("such as 30m"));
+}
+
+#[test]
 fn the_page_shows_no_nodes_by_default_where_clients_must_authenticate() {
     let browsing = |lines| read(lines, "").expect("valid").admin.expect("it is on").browsing;
     assert_eq!(browsing("clientPort=1"), Browsing::ThisMachine);

@@ -989,7 +989,8 @@ pub(super) struct WatchBench {
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero());
+    let signed = text.parse().ok().filter(jiff::SignedDuration::is_positive);
+    let duration = signed.map(|signed| signed.unsigned_abs());
     duration.ok_or_else(|| "write a duration such as 300ms, 5s or 1m".to_owned())
 }
 

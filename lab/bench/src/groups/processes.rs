@@ -65,9 +65,8 @@ impl HostProcess {
                 Err(_) => format!("has printed {line:?}, so it is no host of this benchmark"),
             },
             Err(RecvTimeoutError::Timeout) => format!(
-                "has not finished the request {request:?} in {}; use fewer --groups, or a longer \
-                 --time-limit",
-                humantime::format_duration(patience)
+                "has not finished the request {request:?} in {patience:?}; use fewer --groups, or a longer \
+                 --time-limit"
             ),
             Err(RecvTimeoutError::Disconnected) => {
                 "has ended; if its port is in use, choose another --base-port".to_owned()
