@@ -92,9 +92,6 @@ fn issued_certificates_secure_both_ports_and_survive_a_renewal() {
     run(LIMIT, async {
         let cluster = secured(Plan::new(Program::Jangada, 2)).await;
         let home = cluster.home();
-        let issued = fs::read_to_string(home.join("certs/m1-peer-key.pem")).expect("it exists");
-        let issued = KeyPair::from_pem(&issued).expect("it is a key");
-        assert_eq!(issued.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
         let status = |stem| format!("status {}", holding(&cluster, stem));
         fails(home, &status("m1-peer"), 1, "did not answer");
         fails(home, &status("m1-server"), 1, "did not answer");

@@ -1,7 +1,7 @@
 //! A cluster's own certificate authorities (CAs), as files in one directory.
 //!
 //! There are two, because a peer can change all data: a client's certificate must not open the peer
-//! port. Keys are ECDSA P-256, which every TLS library supports.
+//! port. Keys are ECDSA P-384, the default of rcgen.
 //!
 //! Invariants:
 //! 1. A key is never replaced, and only its owner can read it.
@@ -133,7 +133,7 @@ impl Authorities {
         // A renewal without the key fails: a CA with a new key would disown its certificates.
         let key = match files.certificate.exists() || files.key.exists() {
             true => read_key(&files.key)?,
-            false => generate_key().map_err(unsigned)?,
+            false => Key::generate().map_err(unsigned)?,
         };
         // rcgen derives its default from the key, which a renewal keeps.
         let mut serial = vec![0; 16];
@@ -229,11 +229,6 @@ fn leaf_params(name: &str, hosts: &[String]) -> Result<CertificateParams, TlsErr
     // OpenSSL's strict mode, the default of Python 3.13, requires it.
     params.use_authority_key_identifier_extension = true;
     Ok(params)
-}
-
-/// A new key. It names its curve, because rcgen's default changes between releases.
-pub(crate) fn generate_key() -> Result<Key, rcgen::Error> {
-    Key::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 fn read_key(path: &Path) -> Result<Key, TlsError> {

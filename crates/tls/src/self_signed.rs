@@ -7,9 +7,8 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyUsagePurpose};
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair as Key, KeyUsagePurpose};
 
-use crate::authority::generate_key;
 use crate::error::TlsError;
 use crate::files::{self, KeyPair};
 
@@ -50,7 +49,7 @@ pub fn self_signed(folder: &Path, hosts: &[String], years: u32) -> Result<KeyPai
     params.key_usages = vec![KeyUsagePurpose::KeyEncipherment, KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let key = generate_key().map_err(refused)?;
+    let key = Key::generate().map_err(refused)?;
     let certificate = params.self_signed(&key).map_err(refused)?;
     let write = |path: &Path, text: &str| -> Result<(), TlsError> {
         let failed = |error| TlsError::File { path: path.to_owned(), error };
