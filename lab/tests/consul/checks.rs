@@ -37,7 +37,9 @@ fn an_http_check_follows_its_target_within_the_allowed_networks() {
         let (_cluster, consul) = start_one().await;
         let [head, healthy] = ["200 OK"; 2].map(|head| Arc::new(Mutex::new(head.to_owned())));
         let (address, healthy) = (web_server(&head).await, web_server(&healthy).await);
-        consul.register("a", json!({"HTTP": format!("http://{address}/"), "Interval": "1s"})).await;
+        // Go's HTTP client, which Consul uses, sends a value that is not ASCII as it is.
+        let (url, header) = (format!("http://{address}/"), json!({"X-City": ["S\u{e3}o Paulo"]}));
+        consul.register("a", json!({"HTTP": url, "Header": header, "Interval": "1s"})).await;
         let redirect = |to: &str| format!("302 Found\r\nlocation: http://{to}/");
         for (response, status, text) in [
             ("200 OK".to_owned(), "passing", "200 OK"),

@@ -430,7 +430,7 @@ pub(super) fn set_token(request: &mut Request<Bytes>, token: Option<&str>) {
     let Some(token) = token else { return };
     // A token that no header can hold must count as unknown. Without a header, it would get the
     // rights of the anonymous user, and the agent would remember those for each such token.
-    let value = token.parse().unwrap_or(http::HeaderValue::from_static("malformed"));
+    let value = token.as_bytes().try_into().unwrap_or(http::HeaderValue::from_static("malformed"));
     request.headers_mut().insert("x-consul-token", value);
 }
 
@@ -440,6 +440,20 @@ pub(super) fn body_of(response: Response<Bytes>) -> Result<Bytes> {
         StatusCode::OK => Ok(response.into_body()),
         status => {
             Err(Error::Refused(status, String::from_utf8_lossy(response.body()).into_owned()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_may_be_any_text_that_a_header_can_hold() {
+        for (token, sent) in [("s\u{e9}cret", "s\u{e9}cret"), ("two\nlines", "malformed")] {
+            let mut request = Request::default();
+            set_token(&mut request, Some(token));
+            assert_eq!(request.headers()["x-consul-token"].as_bytes(), sent.as_bytes());
         }
     }
 }

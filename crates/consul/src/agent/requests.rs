@@ -304,7 +304,7 @@ impl<R: Runtime> Agent<R> {
             .method(&head.method)
             .uri(head.uri.path_and_query().map_or("/", |path| path.as_str()))
             .extension(caller.share.clone())
-            .header(NODE_HEADER, &self.options.node);
+            .header(NODE_HEADER, self.options.node.as_bytes());
         for (name, value) in
             head.headers.iter().filter(|(name, _)| FORWARDED_HEADERS.contains(&name.as_str()))
         {

@@ -293,7 +293,9 @@ fn success() -> (Status, String) {
 fn headers_of(url: &Url, definition: &HttpProbe) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
     for (name, value) in &definition.headers {
-        headers.try_append(HeaderName::try_from(name)?, HeaderValue::try_from(value)?)?;
+        // As bytes, a value may be more than ASCII, as in Go.
+        let value = HeaderValue::from_bytes(value.as_bytes())?;
+        headers.try_append(HeaderName::try_from(name)?, value)?;
     }
     let mut defaults = vec![
         (header::HOST, url[Position::BeforeHost..Position::AfterPort].to_owned()),

@@ -498,7 +498,7 @@ fn http_probe(fields: Fields<'_>, url: String) -> Result<HttpProbe> {
         headers.extend(values.into_iter().map(|value| (name.clone(), value)));
     }
     let is_valid = |(name, value): &(String, String)| {
-        HeaderName::try_from(name).is_ok() && HeaderValue::try_from(value).is_ok()
+        HeaderName::try_from(name).is_ok() && HeaderValue::from_bytes(value.as_bytes()).is_ok()
     };
     if Method::try_from(&*method).is_err() || !headers.iter().all(is_valid) {
         return Err(invalid_check("Method or Header has characters that HTTP does not allow"));

@@ -254,7 +254,7 @@ async fn execute_other<B: MemberApi>(
         }
         Call::Redirect(location) => {
             let extra_header =
-                HeaderValue::try_from(location).ok().map(|value| ("location", value));
+                HeaderValue::from_bytes(location.as_bytes()).ok().map(|value| ("location", value));
             Ok(Page { extra_header, ..Page::text(StatusCode::MOVED_PERMANENTLY, "") })
         }
         Call::Status(report) => Ok(Page::json(&report.of(&member.api, &member.settings)?)),
