@@ -32,7 +32,9 @@ fn parse(path: &Path, text: &str) -> Result<BTreeMap<&'static str, Value>, Confi
     let root: Node = if text.trim().is_empty() {
         Node::Null
     } else {
-        serde_saphyr::from_str(text).map_err(|error| malformed(path, error.to_string()))?
+        // A snippet would show the lines around the mistake, which may hold a password.
+        serde_saphyr::from_str(text)
+            .map_err(|error| malformed(path, error.without_snippet().to_string()))?
     };
     let mut settings = BTreeMap::new();
     match root {
@@ -173,6 +175,12 @@ mod tests {
         assert!(!yaml.contains_key("wal-dir"));
         assert!(parse_text("").expect("an empty file").is_empty());
         assert!(parse_text("# only a comment\n").expect("an empty file").is_empty());
+    }
+
+    #[test]
+    fn a_syntax_error_names_its_line_but_shows_no_other_setting() {
+        let error = parse_text("discovery-password: SECRET\nname: [a\n").expect_err("bad YAML");
+        assert!(error.contains("line 2") && !error.contains("SECRET"), "{error}");
     }
 
     #[test]
