@@ -52,7 +52,7 @@ const SHARD_BYTES_MIN: u64 = 8 << 20;
 /// The most locks. An expiry holds one while it visits its entries, and a command may wait for it.
 const SHARDS_MAX: u64 = 64;
 
-/// The library sizes its memory of evicted entries by their expected number.
+/// The library uses fewer locks if it expects few entries.
 const TYPICAL_VALUE_BYTES: u64 = 4 << 10;
 
 /// However large the index grows, the cache may use its limit divided by this number. Otherwise
