@@ -9,6 +9,7 @@
     <dependency>
       <groupId>org.apache.solr</groupId>
       <artifactId>solr-test-framework</artifactId>
+      <!-- Maven rejects the POM of solr-core 10.0.0, which lacks the versions of Jackson. -->
       <version>9.10.1</version>
     </dependency>
   </dependencies>
