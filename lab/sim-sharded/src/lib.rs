@@ -14,10 +14,12 @@
 //! | `simulation`, `application`, `machine` | the user's service, and how the hosts run it |
 //! | `store` | the service of the world `sharded` |
 //! | `executor`, `calls`, `clients`, `operator` | requests, as futures of real clients and handles
-//! | | `model` | an unsplit state, with which all replies are compared | | `chaos`, `upgrades` |
-//! faults; other programs on the hosts | | `checker`, `rest` | what must hold at every step, and
-//! once the faults have stopped | | `journal`, `report` | the timeline, the counts and the result
-//! of a run | | [`histories`] | scripted runs, each of which repeats a failure of another system |
+//! | `executor`, `calls`, `clients`, `operator` | requests: futures of real clients and handles |
+//! | `model` | an unsplit state, with which all replies are compared |
+//! | `chaos`, `upgrades` | faults; other programs on the hosts |
+//! | `checker`, `rest` | what must hold at every step, and once the faults have stopped |
+//! | `journal`, `report` | the timeline, the counts and the result of a run |
+//! | [`histories`] | scripted runs, each of which repeats a failure of another system |
 
 pub mod histories;
 
