@@ -63,6 +63,28 @@ fn a_broken_snapshot_transfer_resumes_from_a_newer_view() {
 }
 
 #[test]
+fn repeated_chunks_do_not_end_a_transfer() {
+    let mut cluster = without_purged_entries::<Streamed>();
+    cluster.copies_of_chunk = |_| 2;
+    cluster.start(3).expect("its disk is sound");
+    cluster.settle();
+    let status = cluster.member(3).status();
+    assert_eq!(status.snapshots_installed, 1);
+    assert!(status.snapshots_by_peer.values().all(|peer| peer.receive_failures == 0));
+}
+
+#[test]
+fn a_snapshot_arrives_although_each_transfer_loses_a_chunk() {
+    let mut cluster = without_purged_entries::<Streamed>();
+    // The receiver has staged all earlier chunks when it notices the gap.
+    cluster.read_us = 20_000;
+    cluster.copies_of_chunk = |number| usize::from(!number.is_multiple_of(25));
+    cluster.start(3).expect("its disk is sound");
+    cluster.settle();
+    assert_eq!(cluster.member(3).status().snapshots_installed, 1);
+}
+
+#[test]
 fn a_lost_snapshot_response_is_repeated_before_the_leader_gives_up() {
     let mut cluster = without_purged_entries::<Streamed>();
     let leader = cluster.leader().expect("two of three run");

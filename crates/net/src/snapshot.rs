@@ -101,7 +101,7 @@ pub struct SnapshotMeta {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
 pub enum SnapshotRefusal {
-    /// The receiver knows a later term, or receives another leader's snapshot.
+    /// The receiver knows a later term, receives another leader's snapshot, or has missed a chunk.
     Stale = 0,
     /// The receiver cannot accept a snapshot now: it has no space, or another task in progress.
     Busy = 1,

@@ -59,6 +59,8 @@ pub(crate) struct Cluster<M: Remembers> {
     pub(crate) no_snapshots: BTreeSet<(u64, u64)>,
     /// Whether a message is lost, without its connection breaking.
     pub(crate) loses: fn(&PeerMessage) -> bool,
+    /// How often the n-th chunk of snapshots that a member is sent arrives.
+    pub(crate) copies_of_chunk: fn(usize) -> usize,
     /// A process that crashes after this many more effects.
     pub(crate) crash_after: Option<(u64, usize)>,
     pub(crate) chunks: BTreeMap<u64, usize>,
@@ -95,6 +97,7 @@ impl<M: Remembers> Cluster<M> {
             sent: VecDeque::new(),
             no_snapshots: BTreeSet::new(),
             loses: |_| false,
+            copies_of_chunk: |_| 1,
             crash_after: None,
             chunks: BTreeMap::new(),
             read_us: 0,
@@ -311,11 +314,16 @@ impl<M: Remembers> Cluster<M> {
             return;
         }
         use jangada_net::SnapshotMessage::Chunk;
+        let mut copies = 1;
         if matches!(message, PeerMessage::Snapshot(Chunk(_))) {
-            *self.chunks.entry(to).or_default() += 1;
+            let sent = self.chunks.entry(to).or_default();
+            *sent += 1;
+            copies = (self.copies_of_chunk)(*sent);
         }
         let process = self.running.get_mut(&to).expect("just seen");
-        process.driver.push(Event::Received { from: NodeId(from), message });
+        for message in std::iter::repeat_n(message, copies) {
+            process.driver.push(Event::Received { from: NodeId(from), message });
+        }
     }
 
     fn step(&mut self, id: u64) -> bool {

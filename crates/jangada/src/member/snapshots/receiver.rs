@@ -308,7 +308,8 @@ impl<M: StateMachine> Member<M> {
         self.drop_receiver();
     }
 
-    /// Queues the next chunk, or refuses the transfer if the chunk is out of order.
+    /// Queues the next chunk, and ignores a repeated one. A gap ends the transfer, but what is
+    /// staged stays for the next one. So a transport that loses or reorders chunks makes progress.
     fn chunk_arrived(&mut self, from: NodeId, chunk: SnapshotChunk) {
         let now_us = self.now.monotonic_us;
         let known = self.snapshots.receiver.as_mut();
@@ -320,9 +321,15 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         receiver.heard_us = now_us;
-        let in_order = chunk.number == receiver.arrived + 1;
+        if chunk.number <= receiver.arrived {
+            return;
+        }
+        if chunk.number > receiver.arrived + 1 {
+            self.give_up_receiving();
+            return self.refuse_transfer(from, chunk.transfer, SnapshotRefusal::Stale);
+        }
         let has_head = chunk.meta.is_some() == (chunk.number == 1);
-        if !in_order || !has_head || receiver.queue.len() >= QUEUED_CHUNKS_MAX {
+        if !has_head || receiver.queue.len() >= QUEUED_CHUNKS_MAX {
             return self.refuse_snapshot(SnapshotRefusal::Invalid);
         }
         receiver.arrived = chunk.number;
