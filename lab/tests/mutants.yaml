@@ -526,8 +526,8 @@ mutants:
   prints: a dead client's session ends on time
   edits:
   - file: crates/zookeeper/src/service/pipeline.rs
-    before: if received + begun > 0 {
-    after: if received + begun > 0 || !connection.output.is_empty() {
+    before: if is_alive {
+    after: if is_alive || !connection.output.is_empty() {
 
 - name: new_leader_forgets_sessions
   bug: A new leader counts only for the sessions that it hears of

@@ -6,7 +6,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use jangada_listen::{ResponseMemory, Share};
+use jangada_listen::{ResponseMemory, SMALL_BYTES, Share};
 
 use super::audit::Audited;
 use super::liveness::Lease;
@@ -273,6 +273,12 @@ impl Connection {
 
     pub(super) fn is_closed(&self) -> bool {
         matches!(self.phase, Phase::Closed)
+    }
+
+    /// Whether the unanswered requests take so much memory that the driver may have stopped reading
+    /// from the socket. Small amounts never wait for the limiter.
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.held_bytes >= self.client.share.small_bytes().min(SMALL_BYTES)
     }
 
     /// Returns the lowest serial number that has not been answered, which is 0 during the

@@ -162,6 +162,7 @@ impl Service {
         let mut step = Step::default();
         let mut pipeline = self.pipeline(id).expect("it is connected");
         pipeline.connection.wanted_bytes = 0;
+        let was_backlogged = pipeline.connection.is_backlogged();
         let mut bytes: usize = 0;
         let frames = frames.into_iter().inspect(|frame| bytes += size_of::<i32>() + frame.len());
         let received = pipeline.receive(frames, now);
@@ -178,9 +179,10 @@ impl Service {
         connection.is_woken = false;
         self.statistics.received += received;
         self.measurements.received_bytes += bytes as u64;
-        // A request that begins also counts as a sign of life, because a client's pings cannot get
-        // through while its pipeline is full.
-        if received + begun > 0 {
+        // Pings may be stuck behind a backlog, so its progress counts as a sign of life. Otherwise
+        // a request that has waited must not prolong the session of a dead client.
+        let is_alive = received > 0 || was_backlogged && begun > 0;
+        if is_alive {
             self.touches.heard(id, connection, now, &mut self.woken);
         }
         if let Some(Waiting::Members { is_requested }) = &mut connection.waiting {
