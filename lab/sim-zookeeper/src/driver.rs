@@ -110,8 +110,6 @@ struct Link {
     unsent: Bytes,
     /// When the member last sent something.
     heard_us: u64,
-    /// Whether the member holds so many requests that a real one may stop reading its socket.
-    is_backlogged: bool,
 }
 
 /// A waker that only records that it was woken.
@@ -383,7 +381,6 @@ impl Driver {
                     input: vec![client.connect(world.choices())],
                     unsent: Bytes::new(),
                     heard_us: now_us,
-                    is_backlogged: false,
                 });
             }
             return;
@@ -474,9 +471,7 @@ impl Driver {
             link.input.extend(requests);
             link.heard_us = world.now_us();
         }
-        let is_backlogged = step.request_bytes >= link.share.small_bytes();
-        let was_backlogged = std::mem::replace(&mut link.is_backlogged, is_backlogged);
-        if client.is_open() && (has_input || !was_open || was_backlogged) {
+        if client.is_open() && (has_input || !was_open) {
             let served = world.served();
             self.lifetimes.requested(client.session, link.host, client.timeout_us(), served);
         }

@@ -4,8 +4,6 @@
 //!    count.
 //! 2. While one leader serves, a session ends at most [`LATE_US_MAX`] after its timeout, counted
 //!    from its client's last request. Whatever its member has sent since then does not matter.
-//!    Behind a backlog of requests the member may not see pings, so the count begins at its end.
-//!    Only the runs with scarce memory have backlogs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -201,10 +201,12 @@ impl<'a> Driver<'a> {
         let mut output = Bytes::new();
         let mut is_sending = false;
         let mut send_due = None;
+        let mut is_throttled = false;
         loop {
             let frames = self.input.take_frames()?;
             let now = TokioRuntime.now();
             let (mut step, audited) = self.context.service.with(|service| {
+                service.set_throttled(self.id, is_throttled);
                 (service.step(self.id, frames, !is_sending, now), service.take_audited(self.id))
             });
             self.context.audit(self.address, &audited);
@@ -220,6 +222,7 @@ impl<'a> Driver<'a> {
                 send_due.get_or_insert_with(|| Instant::now() + HANDSHAKE_TIMEOUT);
             }
             let may_read = self.reserve(&step)? && send_due.is_none();
+            is_throttled = !may_read || self.input.lacks_memory();
             // A client is not late with a frame that the server does not read.
             self.input.due.take_if(|_| !may_read);
             let due = send_due.or(self.input.due);

@@ -133,15 +133,7 @@ impl<'a> Input<'a> {
             self.memory_wait = None;
             return Poll::Ready(Ok(true));
         }
-        let allowed = self.memory.amount().max(self.share.small_bytes());
-        let bytes = match self.missing_bytes() {
-            // The memory of a large frame holds exactly that frame.
-            missing if self.bytes.len() + missing > READ_BYTES_MAX => {
-                missing.min(allowed.saturating_sub(self.held_bytes()))
-            }
-            _ if self.share.has_room(Resource::Requests) => READ_BYTES_MAX,
-            _ => allowed.saturating_sub(self.held_bytes()),
-        };
+        let bytes = self.readable_bytes();
         if bytes == 0 {
             return Poll::Pending;
         }
@@ -151,6 +143,24 @@ impl<'a> Input<'a> {
         self.bytes.reserve_exact(buffer.filled().len());
         self.bytes.extend_from_slice(buffer.filled());
         Poll::Ready(Ok(!buffer.filled().is_empty()))
+    }
+
+    /// Whether nothing can be read, for lack of memory.
+    pub(super) fn lacks_memory(&self) -> bool {
+        self.memory_wait.is_some() || self.readable_bytes() == 0
+    }
+
+    /// How many bytes there is memory for.
+    fn readable_bytes(&self) -> usize {
+        let allowed = self.memory.amount().max(self.share.small_bytes());
+        match self.missing_bytes() {
+            // The memory of a large frame holds exactly that frame.
+            missing if self.bytes.len() + missing > READ_BYTES_MAX => {
+                missing.min(allowed.saturating_sub(self.held_bytes()))
+            }
+            _ if self.share.has_room(Resource::Requests) => READ_BYTES_MAX,
+            _ => allowed.saturating_sub(self.held_bytes()),
+        }
     }
 
     fn held_bytes(&self) -> usize {

@@ -6,7 +6,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use jangada_listen::{ResponseMemory, SMALL_BYTES, Share};
+use jangada_listen::{ResponseMemory, Share};
 
 use super::audit::Audited;
 use super::liveness::Lease;
@@ -90,6 +90,8 @@ pub(crate) struct Connection {
     pub(super) pending: VecDeque<Pending>,
     /// The memory of the frames in `inbox` and `pending`, in bytes.
     pub(super) held_bytes: usize,
+    /// Whether the driver has stopped reading from the socket, so that pings cannot arrive.
+    pub(super) is_throttled: bool,
     /// The part of `held_bytes` for the writes in `pending`.
     pub(super) write_bytes: usize,
     /// The expected size of the replies to the reads in `pending`, in bytes.
@@ -245,6 +247,7 @@ impl Connection {
             has_quorum: None,
             pending: VecDeque::new(),
             held_bytes: 0,
+            is_throttled: false,
             write_bytes: 0,
             promised_bytes: 0,
             largest_write_bytes: 0,
@@ -273,12 +276,6 @@ impl Connection {
 
     pub(super) fn is_closed(&self) -> bool {
         matches!(self.phase, Phase::Closed)
-    }
-
-    /// Whether the unanswered requests take so much memory that the driver may have stopped reading
-    /// from the socket. Small amounts never wait for the limiter.
-    pub(super) fn is_backlogged(&self) -> bool {
-        self.held_bytes >= self.client.share.small_bytes().min(SMALL_BYTES)
     }
 
     /// Returns the lowest serial number that has not been answered, which is 0 during the

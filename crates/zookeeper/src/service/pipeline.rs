@@ -162,7 +162,6 @@ impl Service {
         let mut step = Step::default();
         let mut pipeline = self.pipeline(id).expect("it is connected");
         pipeline.connection.wanted_bytes = 0;
-        let was_backlogged = pipeline.connection.is_backlogged();
         let mut bytes: usize = 0;
         let frames = frames.into_iter().inspect(|frame| bytes += size_of::<i32>() + frame.len());
         let received = pipeline.receive(frames, now);
@@ -179,9 +178,9 @@ impl Service {
         connection.is_woken = false;
         self.statistics.received += received;
         self.measurements.received_bytes += bytes as u64;
-        // Pings may be stuck behind a backlog, so its progress counts as a sign of life. Otherwise
-        // a request that has waited must not prolong the session of a dead client.
-        let is_alive = received > 0 || was_backlogged && begun > 0;
+        // A throttled client cannot ping, so a request that begins counts as its sign of life.
+        // Otherwise a request that has waited must not prolong the session of a dead client.
+        let is_alive = received > 0 || connection.is_throttled && begun > 0;
         if is_alive {
             self.touches.heard(id, connection, now, &mut self.woken);
         }
@@ -241,6 +240,14 @@ impl Service {
                     };
                 }
             }
+        }
+    }
+
+    /// Reports whether the driver has stopped reading from a connection's socket, because the
+    /// connection holds many requests or the limiter has no room. It holds until the next report.
+    pub fn set_throttled(&mut self, id: ConnectionId, is_throttled: bool) {
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.is_throttled = is_throttled;
         }
     }
 

@@ -356,19 +356,20 @@ fn a_session_counts_from_its_last_request_although_its_watch_fires() {
 
 #[test]
 fn a_request_that_has_waited_is_a_sign_of_life_only_if_pings_could_not_get_through() {
-    for (reads, is_sign_of_life) in [(1, false), (5000, true)] {
+    for is_throttled in [false, true] {
         let mut cluster = Cluster::new();
         let session = cluster.connect(1, None);
         cluster.now = TIMEOUT / 5;
         let sync = request(op::SYNC, |out| out.put_string("/"));
         assert!(cluster.step(&session, &[sync]).wait.is_some());
-        cluster.step(&session, &vec![get("/"); reads]);
+        cluster.step(&session, &[get("/")]);
+        cluster.members[1].with(|service| service.set_throttled(session.id, is_throttled));
         assert!(cluster.touch());
 
         cluster.now = TIMEOUT / 2;
         cluster.members[1].with(|service| service.waited(session.id, true));
         cluster.step(&session, &[]);
-        assert_eq!(cluster.touch(), is_sign_of_life, "{reads} reads");
+        assert_eq!(cluster.touch(), is_throttled);
     }
 }
 
