@@ -213,7 +213,6 @@ impl<A: Application> World<A> {
             self.note(format_args!("{member}'s wall clock is off by {jump} ms"));
             self.record(Who::Member(member), format_args!("has a wall clock off by {jump} ms"));
             self.nodes.get_mut(&member).expect("listed").clocks.jump(jump);
-            self.timeliness.clock_jumped(member, now_us);
         }
         if self.should_inject(Fault::ClockDrifted) {
             self.counts.count(Fault::ClockDrifted);

@@ -133,15 +133,9 @@ pub(crate) struct Timeliness {
     healthy: BTreeMap<NodeId, u64>,
     served: Served,
     streaks: BTreeMap<NodeId, Streaks>,
-    /// When each member's wall clock last jumped.
-    jumped_us: BTreeMap<NodeId, u64>,
 }
 
 impl Timeliness {
-    pub(super) fn clock_jumped(&mut self, member: NodeId, now_us: u64) {
-        self.jumped_us.insert(member, now_us);
-    }
-
     /// A moment between two partitions is enough to make contact.
     pub(super) fn network_healed(&mut self) {
         self.alone_us = 0;
@@ -281,21 +275,13 @@ impl<A: Application> World<A> {
             return None;
         }
 
-        // A leader whose clock has jumped holds its commands until the voters have told their time,
-        // or for an election timeout if one is silent.
-        let is_recent = |jumped_us: &u64| now_us < jumped_us + most_us(self.tenths_us(10));
-        let awaits_clocks = self.timeliness.jumped_us.get(id).is_some_and(is_recent)
-            && !status.configuration.voters.iter().all(|voter| is_steady(*voter));
-
         let before = before.filter(|before| (before.id, before.term) == (*id, term));
         let since_us = before.map_or(now_us, |before| before.since_us);
         let (last, applied) = (status.last, status.applied_state.applied.index);
         self.timeliness.leader = Some(SteadyLeader { id: *id, term, since_us, last, applied });
         let has_contact = since_us + self.tenths_us(CONTACT_TENTHS) <= now_us;
         let served = before.filter(|before| has_contact && before.last <= applied)?;
-        if !awaits_clocks {
-            self.timeliness.served.us += CHECK_PERIOD_US;
-        }
+        self.timeliness.served.us += CHECK_PERIOD_US;
         Some(served)
     }
 
