@@ -8,9 +8,10 @@ pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod disk;
 pub(crate) mod http;
+// The product's tests use this file and `raw.rs` too, so both are in its workspace.
+#[path = "../../../tests/support/ports.rs"]
 pub(crate) mod ports;
 pub(crate) mod process;
-// The tests of etcd's front use this file too, so it is in the product's workspace.
 #[path = "../../../tests/support/raw.rs"]
 pub(crate) mod raw;
 pub(crate) mod target;

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::env;
 use std::io::Read;
-use std::net::TcpListener;
 use std::process::{self, Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -225,8 +224,7 @@ mod nightly {
             _ => {}
         }
         let folder = tempfile::tempdir().unwrap();
-        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let addresses = listeners.map(|listener| listener.local_addr().unwrap().to_string());
+        let addresses = [(); 2].map(|()| crate::journals::free_address());
         let [mut sender, mut receiver] = ["sender", "receiver"].map(|role| {
             let mut command = process::Command::new(env::current_exe().unwrap());
             command.args([NAME, "--exact", "--ignored", "--nocapture"]).stdin(Stdio::piped());

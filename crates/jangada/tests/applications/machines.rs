@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,6 +15,8 @@ use jangada::{
     StateMachine, StorageError, raw,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::journals::places;
 
 /// Adds the lengths of its commands. The command "2" has version 2, and counts a hundred times.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -238,11 +239,7 @@ impl Cluster {
     }
 
     pub(crate) fn of(size: u64) -> Cluster {
-        let bind = |_| TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let listeners: Vec<_> = (0..size).map(bind).collect();
-        let address = |listener: &TcpListener| listener.local_addr().expect("bound").to_string();
-        let members = (1..).map(NodeId).zip(listeners.iter().map(address)).collect();
-        Cluster { folder: tempfile::tempdir().expect("a folder"), members }
+        Cluster { folder: tempfile::tempdir().expect("a folder"), members: places(size) }
     }
 
     fn directory(&self, id: u64) -> PathBuf {

@@ -1,7 +1,6 @@
 //! The configuration, start and stop of a node or a host, joining, and membership changes.
 
 use std::fs::File;
-use std::net::TcpListener;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -51,9 +50,7 @@ struct Cluster {
 
 impl Cluster {
     fn of(founders: u64) -> Cluster {
-        let listeners = [(); 5].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let addresses =
-            listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
+        let addresses = [(); 5].map(|()| crate::journals::free_address());
         Cluster { founders, addresses, folder: tempfile::tempdir().unwrap() }
     }
 

@@ -2,7 +2,9 @@
 
 #![allow(dead_code, reason = "each test uses a part of it")]
 
-use std::net::TcpListener;
+#[path = "../../../../tests/support/ports.rs"]
+mod ports;
+
 use std::path::Path;
 
 use jangada::raw::{ApplyResult, Config, Entry, Node, NodeError, StateMachine};
@@ -21,11 +23,13 @@ impl StateMachine for Journal {
     }
 }
 
+/// An address that stays free while its member is down.
+pub(crate) fn free_address() -> String {
+    format!("127.0.0.1:{}", ports::free_port())
+}
+
 pub(crate) fn places(count: u64) -> Vec<(NodeId, String)> {
-    let listeners: Vec<TcpListener> =
-        (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("loopback has ports")).collect();
-    let address = |listener: &TcpListener| listener.local_addr().expect("bound").to_string();
-    (1..).map(NodeId).zip(listeners.iter().map(address)).collect()
+    (1..=count).map(|id| (NodeId(id), free_address())).collect()
 }
 
 pub(crate) fn config(id: NodeId, members: &[(NodeId, String)], directory: &Path) -> Config {

@@ -1,5 +1,8 @@
 //! Members for the tests: one transport each, on loopback, in one thread.
 
+#[path = "../../../../tests/support/ports.rs"]
+mod ports;
+
 use std::cell::RefCell;
 use std::future::Future;
 use std::net::{SocketAddr, TcpListener};
@@ -34,7 +37,7 @@ pub(crate) fn run(test: impl Future<Output = ()>) {
 }
 
 pub(crate) fn listener() -> (TcpListener, SocketAddr) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
+    let listener = TcpListener::bind(("127.0.0.1", ports::free_port())).expect("the port is free");
     let address = listener.local_addr().expect("a bound socket has an address");
     (listener, address)
 }

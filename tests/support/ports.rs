@@ -1,4 +1,9 @@
 //! Free ports on the loopback interface.
+//!
+//! A member that binds its address later, or again after a restart, cannot take it from port 0. The
+//! kernel may give that port to another test as soon as it is closed.
+
+#![allow(dead_code, reason = "each test uses a part of it")]
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
