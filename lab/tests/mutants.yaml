@@ -502,6 +502,15 @@ mutants:
     before: "            time_ms => time_ms,"
     after: "            time_ms => time_ms.max(now.wall_ms),"
 
+- name: jump_of_a_clock_holds_up_commands
+  bug: A leader takes each jump of its own clock for a suspension, and waits for a silent voter
+  find: jangada sim --seed 621711241708 --seeds 1 --world zookeeper
+  prints: a dead client's session ends on time
+  edits:
+  - file: crates/jangada/src/member/time.rs
+    before: clocks.is_complete || self.was_awake_during_leap(&clocks)
+    after: clocks.is_complete
+
 - name: pause_ends_leases
   bug: Members that have stood still end all leases when they wake
   find: jangada sim --seed 0 --seeds 1000 --world store --members 3

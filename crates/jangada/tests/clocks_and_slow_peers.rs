@@ -67,6 +67,49 @@ fn lead_for(harness: &mut Harness, duration_us: u64) {
     }
 }
 
+/// A leader whose clock is wrong, so that no majority agrees while `THREE` is silent.
+fn leader_with_a_silent_voter() -> Harness {
+    let mut harness = Harness::leader();
+    lead_for(&mut harness, 1_000_000);
+    harness.silent_peer = Some(THREE);
+    lead_for(&mut harness, 1_000_000);
+    harness
+}
+
+#[test]
+fn a_silent_voter_holds_up_no_command_after_the_clock_of_the_leader_has_jumped() {
+    let mut harness = leader_with_a_silent_voter();
+    for (sequence, wall_ms) in [(1, 2 * HOUR_MS), (2, HOUR_MS)] {
+        harness.wall_ms = wall_ms;
+        harness.step([propose(sequence)]);
+        harness.step([matched(TWO, 1, harness.member().status().last.0)]);
+        assert!(harness.observed.contains(&Observed::Reply(sequence, sequence as usize)));
+        let time_ms = harness.member().status().applied_state.time_ms;
+        assert_eq!(time_ms, PEER_EPOCH_MS + harness.now_us / 1000);
+    }
+}
+
+#[test]
+fn a_leader_that_was_suspended_waits_for_a_silent_voter_and_includes_the_suspension() {
+    let mut harness = leader_with_a_silent_voter();
+    let last = harness.member().status().last;
+    harness.wall_ms += HOUR_MS;
+    harness.peer_epoch_ms += HOUR_MS;
+    harness.step([propose(1)]);
+
+    // That the other clock keeps pace during a later jump says nothing about the suspension.
+    lead_for(&mut harness, 100_000);
+    harness.wall_ms += HOUR_MS;
+    lead_for(&mut harness, 100_000);
+    assert_eq!(harness.member().status().last, last, "the command is held");
+
+    harness.silent_peer = None;
+    lead_for(&mut harness, 500_000);
+    harness.step([matched(TWO, 1, harness.member().status().last.0)]);
+    assert!(harness.observed.contains(&Observed::Reply(1, 1)));
+    assert!(PEER_EPOCH_MS + HOUR_MS < harness.member().status().applied_state.time_ms);
+}
+
 #[test]
 fn a_pause_of_the_leader_does_not_count_as_lease_time() {
     let mut harness = Harness::leader();

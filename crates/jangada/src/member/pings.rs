@@ -28,7 +28,7 @@ use jangada_net::{PeerMessage, Pong, wire};
 use jangada_raft::{Configuration, NodeId};
 
 use super::group::host_of;
-use super::time::{Clocks, has_leapt};
+use super::time::{Clocks, has_kept_pace, has_leapt};
 use super::{Member, Now};
 use crate::machine::StateMachine;
 
@@ -82,10 +82,22 @@ struct Peer {
     padding_us: Option<u64>,
     /// The bytes of entries and proposals that it has sent since then.
     traffic_bytes: usize,
-    /// Its wall clock, and when that reading arrived.
-    reading: Option<Now>,
+    /// The last reading of its wall clock.
+    reading: Option<Reading>,
     /// The round trip of the link, without the time in queues.
     round_trip_us: Option<u64>,
+}
+
+/// A reading of a peer's wall clock.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    /// The peer's wall clock, and this host's monotonic clock when the reading arrived.
+    at: Now,
+    /// Since when these two clocks have kept pace from each reading to the next, in monotonic
+    /// microseconds.
+    steady_since_us: u64,
+    /// Whether this host's wall clock has leapt since, so that the reading's age is unknown.
+    predates_leap: bool,
 }
 
 /// When a root member sends its pings. Times are monotonic microseconds.
@@ -135,6 +147,12 @@ impl Peer {
         if self.traffic_bytes >= TRAFFIC_BYTES_MIN {
             self.padding_arrived(now_us);
         }
+    }
+
+    fn clock_read(&mut self, at: Now) {
+        let steady = self.reading.filter(|before| has_kept_pace(before.at, at));
+        let steady_since_us = steady.map_or(at.monotonic_us, |before| before.steady_since_us);
+        self.reading = Some(Reading { at, steady_since_us, predates_leap: false });
     }
 
     fn round_trip_measured(&mut self, measured_us: u64) {
@@ -196,7 +214,9 @@ impl<M: StateMachine> Member<M> {
         for id in &peers {
             let peer = results.peers.entry(*id).or_default();
             peer.credit_traffic(now.monotonic_us);
-            peer.reading.take_if(|_| has_leapt);
+            if let Some(reading) = &mut peer.reading {
+                reading.predates_leap |= has_leapt;
+            }
         }
         drop(results);
         if has_leapt {
@@ -260,7 +280,7 @@ impl<M: StateMachine> Member<M> {
         let peer = results.peers.entry(from).or_default();
         peer.reached_us = peer.reached_us.max(now_us.checked_sub(overdue_us));
         if (earliest_us..=now_us).contains(&pong.sent_us) {
-            peer.reading = Some(Now { monotonic_us: now_us, wall_ms: pong.wall_ms });
+            peer.clock_read(Now { monotonic_us: now_us, wall_ms: pong.wall_ms });
             peer.round_trip_measured(now_us - pong.sent_us);
         }
         drop(results);
@@ -342,27 +362,34 @@ impl<M: StateMachine> Member<M> {
 
         // After a leap that the root member has yet to notice, all readings may be behind.
         let are_valid = !has_leapt(results.pinged_at, self.now);
+        let reading_of = |voter| {
+            let reading = results.peers.get(&self.host_id(voter))?.reading?;
+            (are_valid && !reading.predates_leap).then_some(reading)
+        };
         let lifetime_us = READING_TIMEOUTS * self.options.election_timeout_us;
         let clock_of = |voter| {
             if self.host_id(voter) == self.host_id(self.id) {
                 return Some(self.now.wall_ms);
             }
-            let reading = results.peers.get(&self.host_id(voter))?.reading?;
+            let reading = reading_of(voter)?.at;
             // Another event thread may have read its clock a moment later than this one.
             let age_us = self.now.monotonic_us.saturating_sub(reading.monotonic_us);
-            (are_valid && age_us < lifetime_us)
-                .then(|| reading.wall_ms.saturating_add(age_us / 1000))
+            (age_us < lifetime_us).then(|| reading.wall_ms.saturating_add(age_us / 1000))
         };
 
         // A reading from before a pause is no reason to stop waiting for an agreement, because that
         // voter's clock may have been corrected since.
-        let is_recent = |reading: Now| {
-            self.now.monotonic_us < reading.monotonic_us + self.options.election_timeout_us
+        let is_recent = |reading: Reading| {
+            self.now.monotonic_us < reading.at.monotonic_us + self.options.election_timeout_us
         };
-        let is_awaited = |voter| match results.peers.get(&self.host_id(voter)) {
-            Some(peer) => !are_valid || !peer.reading.is_some_and(is_recent),
-            None => false,
+        let is_awaited = |voter| {
+            let is_pinged = results.peers.contains_key(&self.host_id(voter));
+            is_pinged && !reading_of(voter).is_some_and(is_recent)
         };
-        Clocks::compare(configuration, self.now.wall_ms, &clock_of, &is_awaited)
+
+        let mut clocks = Clocks::compare(configuration, self.now.wall_ms, &clock_of, &is_awaited);
+        let readings = configuration.voters.iter().copied().filter_map(reading_of);
+        clocks.awake_since_us = readings.map(|reading| reading.steady_since_us).min();
+        clocks
     }
 }

@@ -14,6 +14,10 @@
 //! majority. A leader that has just started, or whose machine was suspended, knows no clock but its
 //! own. It holds its commands until the voters have answered, which takes one round trip.
 //!
+//! To a member, a jump of its own wall clock looks like a suspension. But after a suspension, the
+//! other clocks have leapt as well. So one voter whose clock has kept pace ends the wait, even if
+//! that clock is wrong, and a silent voter holds up no command.
+//!
 //! Invariants:
 //! 1. The time of an entry is at least that of the entry before it.
 //! 2. No election and no read waits for a clock.
@@ -46,6 +50,12 @@ pub(super) fn has_leapt(before: Now, now: Now) -> bool {
     has_gained || was_set_back
 }
 
+/// Whether a wall clock has advanced as much as the monotonic clock, within the tolerance.
+pub(super) fn has_kept_pace(before: Now, now: Now) -> bool {
+    let elapsed_ms = now.monotonic_us.saturating_sub(before.monotonic_us) / 1000;
+    before.wall_ms.saturating_add(elapsed_ms).abs_diff(now.wall_ms) <= TOLERANCE_MS
+}
+
 /// A comparison of the voters' wall clocks. Times are milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Clocks {
@@ -58,6 +68,8 @@ pub(super) struct Clocks {
     is_complete: bool,
     /// See [`Status::clock_offset_ms`](super::Status::clock_offset_ms).
     offset_ms: i64,
+    /// Since which monotonic time a voter's clock shows that this machine was not suspended.
+    pub(super) awake_since_us: Option<u64>,
 }
 
 impl Clocks {
@@ -81,18 +93,21 @@ impl Clocks {
         let agreed_ms = Some(reached_ms).filter(has_quorum);
         let agreed_ms = agreed_ms.or_else(|| known().filter(has_quorum).max());
         if let Some(time_ms) = agreed_ms {
+            let offset_ms = offset_from(time_ms);
             return Clocks {
                 agreed_ms,
                 reached_ms,
                 is_complete: true,
-                offset_ms: offset_from(time_ms),
+                offset_ms,
+                awake_since_us: None,
             };
         }
 
         // Nobody can tell which clock is wrong, so each member reports its largest difference.
         let farthest_ms = known().filter(|_| reached_ms > 0).max_by_key(|ms| ms.abs_diff(own_ms));
         let is_complete = !voters().any(is_awaited);
-        Clocks { agreed_ms, reached_ms, is_complete, offset_ms: farthest_ms.map_or(0, offset_from) }
+        let offset_ms = farthest_ms.map_or(0, offset_from);
+        Clocks { agreed_ms, reached_ms, is_complete, offset_ms, awake_since_us: None }
     }
 }
 
@@ -123,6 +138,8 @@ pub(super) struct ClusterTime {
     clocks: Clocks,
     compared_at: Now,
     certainty: Certainty,
+    /// If only a leap has made this member unsure: the monotonic time of its comparison before.
+    leapt_after_us: Option<u64>,
     /// In a group that goes by the root group's voters: how often those had changed at last sight.
     changes_of_root_voters: u64,
     /// See [`Status::clock_offset_ms`](super::Status::clock_offset_ms).
@@ -138,6 +155,7 @@ impl ClusterTime {
             clocks: Clocks::default(),
             compared_at: now,
             certainty: Certainty::Unsure,
+            leapt_after_us: None,
             changes_of_root_voters: 0,
             offset_ms: 0,
         }
@@ -198,15 +216,27 @@ impl ClusterTime {
     fn doubt_after_idling(&mut self, idle_us_max: u64, now: Now) {
         if self.vouched_us.is_none() && self.age_us(now) > idle_us_max {
             self.certainty = Certainty::Unsure;
+            self.leapt_after_us = None;
+        }
+    }
+
+    /// Whether the leap that has made this member unsure was only a jump of its own wall clock.
+    fn was_awake_during_leap(&self, clocks: &Clocks) -> bool {
+        match (clocks.awake_since_us, self.leapt_after_us) {
+            (Some(awake_since_us), Some(leapt_after_us)) => awake_since_us < leapt_after_us,
+            _ => false,
         }
     }
 
     fn follow(&mut self, clocks: Clocks, now: Now) {
-        if clocks.is_complete {
-            self.certainty = Certainty::Certain;
-        } else if self.certainty == Certainty::Certain && has_leapt(self.compared_at, now) {
+        if self.certainty == Certainty::Certain && has_leapt(self.compared_at, now) {
             self.certainty = Certainty::Unsure;
+            self.leapt_after_us = Some(self.compared_at.monotonic_us);
         }
+        if clocks.is_complete || self.was_awake_during_leap(&clocks) {
+            self.certainty = Certainty::Certain;
+        }
+
         let agreed_us = clocks.agreed_ms.map(|agreed_ms| agreed_ms.saturating_mul(1000));
         self.paced_us = self.paced_at(now);
         self.vouched_us = agreed_us.or(self.vouched_at(now));

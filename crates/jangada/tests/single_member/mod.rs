@@ -114,6 +114,10 @@ pub(crate) struct Harness {
     pub(crate) wall_ms: u64,
     /// Whether the peers answer pings and padding, which are not listed in `sent`.
     pub(crate) answers_pings: bool,
+    /// A peer that answers neither, although the other does.
+    pub(crate) silent_peer: Option<NodeId>,
+    /// What the peers' wall clocks are ahead of `now_us`.
+    pub(crate) peer_epoch_ms: u64,
     pub(crate) sent: Vec<(NodeId, PeerMessage)>,
     pub(crate) observed: Vec<Observed>,
     pub(crate) purges: Vec<LogPurge>,
@@ -259,6 +263,8 @@ impl Harness {
             now_us: 0,
             wall_ms: 0,
             answers_pings: true,
+            silent_peer: None,
+            peer_epoch_ms: PEER_EPOCH_MS,
             sent: Vec::new(),
             observed: Vec::new(),
             purges: Vec::new(),
@@ -460,12 +466,12 @@ impl Io for Stepping<'_> {
         let reply = match message {
             PeerMessage::Padding => PeerMessage::Padding,
             PeerMessage::Ping { sent_us, .. } => {
-                let (wall_ms, applied) = (PEER_EPOCH_MS + self.0.now_us / 1000, Index(0));
+                let (wall_ms, applied) = (self.0.peer_epoch_ms + self.0.now_us / 1000, Index(0));
                 PeerMessage::Pong(Pong { sent_us, wall_ms, applied, padding_age_us: 0 })
             }
             _ => return self.0.sent.push((to, message)),
         };
-        if self.0.answers_pings {
+        if self.0.answers_pings && self.0.silent_peer != Some(to) {
             self.0.driver.push(Event::Received { from: to, message: reply });
         }
     }
