@@ -324,6 +324,15 @@ mutants:
     before: "let lacks_full = !has_newest_full(catalog, lineage);"
     after: "let lacks_full = false;"
 
+- name: backup_shares_its_index_with_a_lost_one
+  bug: After disks were set back, a backup gets the index of a lost one, which a restore then takes
+  find: jangada sim --seed 2684383675468 --seeds 1 --world backups
+  prints: a restore loses no more than the reported lag
+  edits:
+  - file: crates/ops/src/backup/schedule/survey.rs
+    before: own.newest().index() == self.subject.index()
+    after: own.newest().index() == self.subject.index() && !catalog.is_active(own)
+
 - name: restore_trusts_the_clock
   bug: A restore takes the backup with the latest time
   find: jangada sim --seed 18 --seeds 1000 --world backups

@@ -216,6 +216,15 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             return Ok(Step::Idle);
         }
 
+        // The next backup needs a higher index than all listed ones. The newest may be from a
+        // history that the cluster has lost, and a restore could not tell which of the two to take.
+        // An idle cluster raises its index by storing its lineage unchanged.
+        if own.is_some_and(|own| own.newest().index() == self.subject.index()) {
+            let (expected, unchanged) = self.lineage_with_bytes();
+            let command = self.subject.lineage_command(expected, unchanged.encode());
+            let Ok(()) = self.member.commit(command).await else { return Ok(Step::Idle) };
+        }
+
         // This is the first listing by any writer of this timeline.
         if lineage.ends.is_none() {
             self.end_earlier_timelines(catalog, &lineage).await;
@@ -227,37 +236,10 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             self.check_chain(own, listed).await;
         }
 
-        match own {
-            Some(own) => Ok(self.call_for_full_backup(catalog, own, &lineage).await),
-            None => Ok(Step::Done),
+        if let Some(own) = own {
+            self.surveys.full_index_min.set(full_index_min(catalog, own));
         }
-    }
-
-    /// Makes a full backup due before its time if the listing of the `own` timeline calls for one.
-    /// Returns [`Step::Idle`] if the survey has to be repeated.
-    async fn call_for_full_backup(
-        &self,
-        catalog: &Catalog,
-        own: &Timeline,
-        lineage: &Lineage,
-    ) -> Step {
-        // An operator who saves a backup expects later ones not to depend on anything before it.
-        if catalog.is_active(own) {
-            let manual = own.fulls().find(|full| full.name.kind == BackupKind::Manual);
-            self.surveys.full_index_min.set(manual.map_or(0, |manual| manual.name.index()));
-            return Step::Done;
-        }
-
-        // A restored cluster has ended this timeline, so a restore would take that cluster's data.
-        // Only a backup with a higher index shows that this cluster is still running. An idle
-        // cluster has no such state, so it raises its index by storing its lineage unchanged.
-        let index_min = own.newest().index() + 1;
-        let command = self.subject.lineage_command(self.subject.lineage(), lineage.encode());
-        if self.subject.index() < index_min {
-            let Ok(()) = self.member.commit(command).await else { return Step::Idle };
-        }
-        self.surveys.full_index_min.set(index_min);
-        Step::Done
+        Ok(Step::Done)
     }
 
     /// Records which timelines this one *ends*, so that a restore passes over them. A cluster that
@@ -303,6 +285,20 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         tracing::error!(%location, %error, "a backup is damaged; beginning a new chain");
         self.status.update(|figures| figures.damages += 1);
     }
+}
+
+/// The lowest index that the newest full backup of the `own` timeline may have. Below it, another
+/// one is due before its time.
+fn full_index_min(catalog: &Catalog, own: &Timeline) -> u64 {
+    // A restored cluster has ended this timeline, so a restore would take that cluster's data. Only
+    // a backup with a higher index shows that this cluster is still running.
+    if !catalog.is_active(own) {
+        return own.newest().index() + 1;
+    }
+
+    // An operator who saves a backup expects later ones not to depend on anything before it.
+    let manual = own.fulls().find(|full| full.name.kind == BackupKind::Manual);
+    manual.map_or(0, |manual| manual.name.index())
 }
 
 /// Fails unless the timeline `own` has `full` and `tip` with their recorded sizes, and all backups
