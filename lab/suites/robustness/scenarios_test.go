@@ -8,6 +8,7 @@ import (
 	"math/rand"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -196,6 +197,9 @@ func startCluster(ctx context.Context, t *testing.T, fault fault) *e2e.EtcdProce
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
+		if t.Failed() {
+			logMembers(t, cluster)
+		}
 		cluster.Kill()
 		cluster.Close()
 	})
@@ -206,7 +210,34 @@ func startCluster(ctx context.Context, t *testing.T, fault fault) *e2e.EtcdProce
 	if err := cluster.Start(ctx); err != nil {
 		t.Fatal(err)
 	}
+	for _, member := range cluster.Procs {
+		if proxy := member.PeerProxy(); proxy != nil {
+			go discardErrors(t.Context(), proxy.Error())
+		}
+	}
 	return cluster
+}
+
+// A proxy expects its owner to receive its errors. Here they only follow from the faults.
+func discardErrors(ctx context.Context, errors <-chan error) {
+	for {
+		select {
+		case <-errors:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// Prints the logs of the running members, except the many lines about slow requests.
+func logMembers(t *testing.T, cluster *e2e.EtcdProcessCluster) {
+	isSlowRequest := func(line string) bool { return strings.Contains(line, `"ops/slow.rs:`) }
+	for _, member := range cluster.Procs {
+		if member.IsRunning() {
+			lines := slices.DeleteFunc(slices.Clone(member.Logs().Lines()), isSlowRequest)
+			t.Logf("the log of %s:\n%s", member.Config().Name, strings.Join(lines, ""))
+		}
+	}
 }
 
 func logger(t *testing.T) *zap.Logger {
