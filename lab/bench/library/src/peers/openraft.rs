@@ -12,8 +12,7 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, RaftStateMachine};
 use openraft::type_config::alias::{
@@ -137,7 +136,7 @@ impl RaftNetworkV2<Types> for Connection {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Remote<AppendEntriesResponse<Types>> {
+    ) -> Remote<AppendResult<Types>> {
         self.target().append_entries(request).await.map_err(lost)
     }
 
@@ -146,7 +145,7 @@ impl RaftNetworkV2<Types> for Connection {
         &mut self,
         requests: S,
         _: RPCOption,
-    ) -> BoxFuture<'_, Remote<BoxStream<'_, Remote<StreamAppendResult<Types>>>>>
+    ) -> BoxFuture<'_, Remote<BoxStream<'_, Remote<AppendResult<Types>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
