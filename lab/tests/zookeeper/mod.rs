@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::BufMut;
 use client::{Client, Session, word};
-use ensemble::{BINARY, Ensemble};
+use ensemble::{BINARY, Ensemble, Server};
 use jangada_tls::{Dialer, DialerSettings, KeyPair, Passwords, Protocol, Trust};
 use jangada_zookeeper::wire::{Code, Put, Reader, op, put_create};
 use rustix::process::Signal;
@@ -86,6 +86,16 @@ fn a_session_moves_between_members_and_its_nodes_go_when_it_expires() {
     });
 }
 
+/// Starts a server, and returns as soon as it shows a mode, as an eager script for rolling restarts
+/// does. The growing pauses of [`until`] would miss a mode that comes a few milliseconds too early.
+async fn start_eagerly(server: &mut Server) {
+    server.spawn(&[]);
+    while !word(server.port, "srvr").await.contains("Mode: ") {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Once a server shows its mode, the ensemble must outlast the loss of any other.
 #[test]
 fn a_majority_bootstraps_and_late_or_wiped_servers_join_by_themselves() {
     run(LIMIT, async {
@@ -96,10 +106,10 @@ fn a_majority_bootstraps_and_late_or_wiped_servers_join_by_themselves() {
             .create("/kept", "yes", PERSISTENT)
             .await
             .expect("it is new");
-        ensemble.start_all([0]).await;
+        start_eagerly(&mut ensemble.servers[0]).await;
         for number in [1, 2] {
             ensemble.servers[number].wipe().await;
-            ensemble.start_all([number]).await;
+            start_eagerly(&mut ensemble.servers[number]).await;
         }
         ensemble.servers[0].kill().await;
         assert_eq!(data_on(ensemble.servers[2].port, "/kept").await.as_deref(), Ok("yes"));

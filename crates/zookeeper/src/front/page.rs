@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::status;
 use crate::acl::{self, Identities};
+use crate::member::roster::is_full_voter;
 use crate::member::{Context, server_of};
 use crate::tree::{self, Lifetime, Node};
 
@@ -35,7 +36,7 @@ pub(super) fn ensemble(context: &Context) -> Value {
         let status = status.as_ref()?;
         let member =
             status.connected.keys().chain([&status.id]).find(|member| server_of(**member) == id)?;
-        Some(match status.configuration.voters.contains(member) {
+        Some(match is_full_voter(status, *member) {
             _ if status.soft_state.leader == Some(*member) => "leader",
             true => "follower",
             false if ensemble.servers.get(&id).is_some_and(|server| server.is_observer) => {

@@ -8,6 +8,7 @@ use jangada_raft::RoleKind;
 use serde_json::{Value, json};
 
 use crate::member::Context;
+use crate::member::roster::is_full_voter;
 use crate::service::{Mode, Service, Summary};
 
 /// The version of ZooKeeper whose protocol is served, and Jangada's own.
@@ -32,9 +33,7 @@ pub(super) fn role(context: &Context) -> Option<&'static str> {
         _ if context.config.ensemble.servers.is_empty() => Some("standalone"),
         (RoleKind::Leader, _) => Some("leader"),
         (_, Some(true)) => Some("observer"),
-        // Report "follower" only for a voter. A script for rolling restarts takes that word as the
-        // sign that it may stop the next server.
-        _ => status.configuration.voters.contains(&status.id).then_some("follower"),
+        _ => is_full_voter(status, status.id).then_some("follower"),
     })
 }
 
@@ -78,11 +77,7 @@ pub(super) fn figures(context: &Context) -> Vec<(&'static str, &'static str, Val
         json!(status.configuration.voters.len()),
     ));
     if status.soft_state.role == RoleKind::Leader && !context.config.ensemble.servers.is_empty() {
-        let voters = status
-            .connected
-            .keys()
-            .filter(|peer| status.configuration.voters.contains(peer))
-            .count();
+        let voters = status.connected.keys().filter(|peer| is_full_voter(&status, **peer)).count();
         let all = status.connected.len();
         let elected_at = context.service.with(|service| service.measurements.elected_at);
         let led_ms = TokioRuntime.now().saturating_sub(elected_at).as_millis() as u64;

@@ -241,6 +241,22 @@ pub(crate) async fn settle(context: &Context, running: &BTreeSet<ServerId>) {
     }
 }
 
+/// Whether `member` counts in every quorum, as far as the member with this `status` knows.
+///
+/// Only such a member is reported as a follower, because a script for rolling restarts takes that
+/// word as the sign that it may stop the next server. A promotion from two voters to three needs
+/// both former voters until the configuration that ends it is committed (Raft paper §6).
+pub(crate) fn is_full_voter(status: &Status, member: NodeId) -> bool {
+    let applied = status.applied_state.membership.configuration();
+    votes_in_both_halves(applied, member) && votes_in_both_halves(&status.configuration, member)
+}
+
+/// Whether `member` is a voter and, if the configuration is joint, was one before.
+fn votes_in_both_halves(configuration: &Configuration, member: NodeId) -> bool {
+    configuration.voters.contains(&member)
+        && (!configuration.is_joint() || configuration.outgoing.contains(&member))
+}
+
 /// Returns the IDs of a member and of the members that it is connected to.
 fn connected(status: &Status) -> BTreeSet<NodeId> {
     status.connected.keys().copied().chain([status.id]).collect()
@@ -353,6 +369,16 @@ mod tests {
         assert_eq!(check("VVVLlL", "PPPPPO"), "VVVVLL");
         assert_eq!(check("VVVl", "PPO-"), "VVL-");
         assert_eq!(check("VvVLL", "--PPP"), "L-VVV");
+    }
+
+    #[test]
+    fn a_promotion_counts_once_it_has_ended_and_the_former_voters_count_throughout() {
+        let [old, other, new] = [1, 2, 3].map(NodeId);
+        let ended = Configuration::of_voters([old, other, new]);
+        let joint = Configuration { outgoing: vec![old, other], ..ended.clone() };
+        assert!(votes_in_both_halves(&joint, old));
+        assert!(!votes_in_both_halves(&joint, new));
+        assert!(votes_in_both_halves(&ended, new));
     }
 
     #[test]
