@@ -105,12 +105,12 @@ impl Link {
 }
 
 impl Lineage {
-    /// Reads a lineage. Bytes that are empty, or of an unknown version, give one without a
-    /// timeline.
+    /// Reads a lineage. Bytes of an unknown version, or with neither a timeline nor a parent, give
+    /// the default one.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Lineage {
         match serde_json::from_slice::<Lineage>(bytes) {
-            Ok(lineage) if lineage.version == VERSION => lineage,
+            Ok(lineage) if lineage.version == VERSION && !lineage.is_empty() => lineage,
             _ => Lineage::default(),
         }
     }
@@ -118,10 +118,15 @@ impl Lineage {
     /// The bytes to keep; none if there is nothing to remember.
     #[must_use]
     pub fn encode(&self) -> String {
-        if self.timeline.is_none() && self.parent.is_none() {
+        if self.is_empty() {
             return String::new();
         }
         serde_json::to_string(&Lineage { version: VERSION, ..self.clone() }).expect("it has no map")
+    }
+
+    /// Whether there is nothing to remember. All other fields describe the timeline.
+    fn is_empty(&self) -> bool {
+        self.timeline.is_none() && self.parent.is_none()
     }
 
     /// The lineage of a cluster that is restored from the state `parent`.

@@ -365,3 +365,8 @@ fn a_timeline_that_has_lost_its_only_full_backup_does_not_give_way_to_another() 
     backups.incremental(3);
     backups.assert_refuses("newest", &["several clusters"]);
 }
+
+#[test]
+fn a_lineage_that_would_be_stored_as_nothing_is_read_as_nothing() {
+    assert_eq!(Lineage::decode(br#"{"version":2,"repairs":1}"#), Lineage::default());
+}
