@@ -136,11 +136,12 @@ pub(super) async fn serve(
     };
     tracing::info!(by_itself = ended.is_some() || stop_cause.is_some(), "stopping");
     let orderly = async {
+        let mut earliest_stop = None;
         if stop_cause.is_some() {
             // It must acknowledge no further write.
             handle.stop();
         } else if ended.is_none() {
-            transfer_leadership(&handle, election_timeout).await;
+            earliest_stop = transfer_leadership(&handle, election_timeout).await;
         }
         background.iter().for_each(JoinHandle::abort);
         clients.stop().await?;
@@ -149,6 +150,9 @@ pub(super) async fn serve(
             None => {
                 if let Some(backups) = backups.filter(|_| stop_cause.is_none()) {
                     backups.upload_last_changes().await;
+                }
+                if let Some(earliest_stop) = earliest_stop {
+                    tokio::time::sleep_until(earliest_stop).await;
                 }
                 handle.stop();
                 member.await
@@ -278,12 +282,23 @@ pub(super) fn security_of(
     Ok(security)
 }
 
+/// A former leader keeps running for this part of an election timeout: by default, one heartbeat.
+const LINGER_DIVISOR: u32 = 10;
+
 /// Transfers leadership to spare clients an election. It waits for at most an election timeout.
-async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Duration) {
+///
+/// After a transfer, returns the time until which the member should keep running. A follower
+/// forwards commands to it until that follower has heard of the new leader. It can send a command
+/// again if this member refuses it, but an unanswered command is in doubt.
+async fn transfer_leadership(
+    handle: &Handle<KvMachine>,
+    election_timeout: Duration,
+) -> Option<tokio::time::Instant> {
     let soft_state = handle.status().soft_state;
     if soft_state.role != jangada_raft::RoleKind::Leader {
         // Its priority must not make it the leader while its clients finish.
-        return handle.prepare_to_stop();
+        handle.prepare_to_stop();
+        return None;
     }
     let transferred =
         tokio::time::timeout(election_timeout, handle.transfer_leadership(None)).await;
@@ -291,10 +306,12 @@ async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Durat
         Ok(Ok(to)) => {
             tracing::info!(to = %to, "transferred leadership");
             handle.prepare_to_stop();
+            return Some(tokio::time::Instant::now() + election_timeout / LINGER_DIVISOR);
         }
         Ok(Err(error)) => tracing::info!(%error, "stopping while leading"),
         Err(_) => tracing::info!("stopping while leading; the leadership transfer timed out"),
     }
+    None
 }
 
 /// The delay before the member's attributes are proposed again.
