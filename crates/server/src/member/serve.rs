@@ -287,9 +287,9 @@ const LINGER_DIVISOR: u32 = 10;
 
 /// Transfers leadership to spare clients an election. It waits for at most an election timeout.
 ///
-/// After a transfer, returns the time until which the member should keep running. A follower
-/// forwards commands to it until that follower has heard of the new leader. It can send a command
-/// again if this member refuses it, but an unanswered command is in doubt.
+/// After a transfer, returns the time until which the member should keep running. Followers forward
+/// commands to it until they have heard of the new leader. They can repeat a command that this
+/// member refuses, but one that gets no answer is in doubt.
 async fn transfer_leadership(
     handle: &Handle<KvMachine>,
     election_timeout: Duration,
