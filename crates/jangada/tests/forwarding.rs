@@ -1,8 +1,10 @@
 //! Member invariant 3: a forwarded proposal is never applied twice.
 
+use crate::cluster::Cluster;
+use crate::cluster::machines::Whole;
 use crate::single_member;
 use crate::single_member::{Harness, Observed, THREE, TWO, heartbeat, propose};
-use jangada::driver::Event;
+use jangada::driver::{Event, RequestId};
 use jangada::{NodeId, ProposeError};
 use jangada_net::{ForwardRefusal, PeerMessage};
 
@@ -91,4 +93,49 @@ fn a_refusal_for_an_earlier_boot_rejects_no_proposal() {
     assert_eq!(harness.observed, [], "the refusal was for another process");
     harness.step([refusal(single_member::PROCESS)]);
     assert_eq!(harness.observed, [Observed::Reject(1, ProposeError::NoSpace)]);
+}
+
+/// Stops the leader as soon as it allows that, while a follower's messages take 70 ms. That
+/// follower has forwarded a command, which must be rejected, so that its client can repeat it.
+fn check_stop_beside_a_slow_follower(operator_transfers: bool) {
+    const DELAY_US: u64 = 70_000;
+    let mut cluster = Cluster::<Whole>::new(3);
+    cluster.propose(1);
+    cluster.settle();
+    let former = cluster.leader().expect("it has settled");
+    let slow = former % 3 + 1;
+
+    cluster.delayed = Some(slow);
+    let delayed_until_us = cluster.now_us() + DELAY_US;
+    // The other follower is then the most up-to-date one.
+    cluster.propose(1);
+    cluster.propose_on(slow);
+    if operator_transfers {
+        cluster.push(former, Event::TransferLeadership { request_id: RequestId(1), to: None });
+        cluster.pass(DELAY_US / 2);
+        assert_ne!(cluster.leader(), Some(former));
+    }
+    cluster.push(former, Event::LeaveLeadership);
+
+    let may_stop = |cluster: &Cluster<Whole>| cluster.may_stop.contains(&former);
+    cluster.until("the delay ends", |cluster| {
+        may_stop(cluster) || delayed_until_us <= cluster.now_us()
+    });
+    cluster.delayed = None;
+    cluster.until("it may stop", may_stop);
+    cluster.kill(former);
+    assert!(cluster.now_us() < delayed_until_us + DELAY_US, "it stops soon");
+
+    cluster.pass(5 * cluster.options.election_timeout_us);
+    assert_eq!(cluster.rejected, [(slow, ProposeError::NoLeader)]);
+}
+
+#[test]
+fn a_leader_that_stops_leaves_no_command_of_a_slow_follower_in_doubt() {
+    check_stop_beside_a_slow_follower(false);
+}
+
+#[test]
+fn a_stop_right_after_a_transfer_leaves_no_command_of_a_slow_follower_in_doubt() {
+    check_stop_beside_a_slow_follower(true);
 }

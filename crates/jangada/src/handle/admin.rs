@@ -199,6 +199,10 @@ impl<M: StateMachine> Handle<M> {
 
     /// As [`Handle::stop`], but a leader first tries to transfer leadership, for at most an
     /// election timeout. The other members then need not detect that their leader is gone.
+    ///
+    /// A member that has just led keeps running for a tenth of an election timeout after it has
+    /// learnt of its successor. It refuses the commands that followers still forward to it, which
+    /// would otherwise be in doubt.
     pub fn transfer_leadership_and_stop(&self) {
         self.begin_leaving(Event::LeaveLeadership);
     }

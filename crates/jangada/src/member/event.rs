@@ -336,7 +336,8 @@ pub enum Effect<R> {
     },
     /// The set of peers to connect to has changed.
     Peers(Peers),
-    /// This member may be stopped: it does not lead, or the transfer timed out.
+    /// This member may be stopped: it does not lead, or the transfer timed out. A former leader
+    /// first gives the followers a tenth of an election timeout to learn of its successor.
     LeftLeadership,
     /// This member must stop.
     Stop(StopReason),

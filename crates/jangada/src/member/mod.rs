@@ -557,6 +557,9 @@ impl<M: StateMachine> Member<M> {
         self.reset_claims(soft_state.leader);
         let leader = soft_state.leader.map(|leader| (soft_state.term, leader));
         if leader.is_some() && leader != self.leader_last {
+            if self.leader_last.is_some_and(|(_, former)| former == self.id) {
+                self.begin_lingering();
+            }
             self.leader_last = leader;
             self.leader_changes += 1;
         }

@@ -8,6 +8,11 @@ use super::admin::AdminCaller;
 use super::{Effect, Member};
 use crate::machine::StateMachine;
 
+/// A former leader *lingers* for this part of an election timeout, by default one heartbeat.
+/// Followers forward commands to it until they have heard of its successor. They can repeat a
+/// command that it refuses, but one that gets no answer is in doubt.
+const LINGER_DIVISOR: u64 = 10;
+
 /// A transfer that has begun, and whose caller waits for the result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct PendingTransfer {
@@ -22,8 +27,10 @@ pub(super) struct Transfers {
     pending: Vec<PendingTransfer>,
     /// The aborts that the consensus module has reported, and that are not handled yet.
     pub(super) aborted: Vec<TransferAborted>,
-    /// Until when a member that is about to stop tries to transfer leadership.
+    /// Until when a member that is about to stop tries to transfer leadership, or lingers.
     leaving_leadership_us: Option<u64>,
+    /// Until when a former leader should keep running.
+    linger_until_us: u64,
 }
 
 impl Transfers {
@@ -71,6 +78,12 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Notes that this member has learnt of the leader that follows it.
+    pub(super) fn begin_lingering(&mut self) {
+        let linger_us = self.options.election_timeout_us / LINGER_DIVISOR;
+        self.transfers.linger_until_us = self.now.monotonic_us + linger_us;
+    }
+
     /// Responds to the callers of transfers that have ended. Until another member leads, the
     /// outcome stays open, but no longer than its deadline.
     pub(super) fn settle_transfers(&mut self) {
@@ -81,9 +94,7 @@ impl<M: StateMachine> Member<M> {
         }
         let aborted = std::mem::take(&mut self.transfers.aborted);
         let now_us = self.now.monotonic_us;
-        if self.transfers.leaving_leadership_us.is_some_and(|deadline_us| deadline_us <= now_us) {
-            self.left_leadership();
-        }
+        self.leave_by(u64::MAX);
         if self.leads() && aborted.is_empty() {
             // A member that steps down during a transfer may win the next election itself. The
             // consensus module has then forgotten the transfer, and reports no abort.
@@ -96,7 +107,7 @@ impl<M: StateMachine> Member<M> {
         }
         let leader = self.leader();
         if leader.is_some() || aborted.iter().any(|e| *e != TransferAborted::Replaced) {
-            self.left_leadership();
+            self.leave_by(self.transfers.linger_until_us);
         }
         for pending in std::mem::take(&mut self.transfers.pending) {
             let response = match (aborted.last(), leader) {
@@ -114,8 +125,13 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    fn left_leadership(&mut self) {
-        if self.transfers.leaving_leadership_us.take().is_some() {
+    /// If this member is about to stop, brings its deadline forward to `latest_us`. Reports that it
+    /// may stop once the deadline has passed.
+    fn leave_by(&mut self, latest_us: u64) {
+        let Some(deadline_us) = &mut self.transfers.leaving_leadership_us else { return };
+        *deadline_us = latest_us.min(*deadline_us);
+        if *deadline_us <= self.now.monotonic_us {
+            self.transfers.leaving_leadership_us = None;
             self.effects.push(Effect::LeftLeadership);
         }
     }

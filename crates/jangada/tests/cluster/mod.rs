@@ -6,6 +6,7 @@ pub(crate) mod machines;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use jangada::ProposeError;
 use jangada::driver::{self, Driver, Io, Response};
 use jangada::driver::{
     AppliedState, Effect, Event, Log, LogBatch, LogPurge, LogRead, LogWritten, Member, MemberStart,
@@ -29,6 +30,7 @@ pub(crate) struct Disks {
 
 pub(crate) struct Process<M: Remembers> {
     driver: Driver<M>,
+    boot_id: u64,
     wal: Wal<MemoryDisk>,
     works: VecDeque<(u64, SnapshotWork)>,
     /// The jobs on saved states, and when each is done.
@@ -71,8 +73,14 @@ pub(crate) struct Cluster<M: Remembers> {
     pub(crate) is_full: bool,
     /// The member whose log takes [`SLOW_SYNC_US`] for each batch.
     pub(crate) slow_disk: Option<u64>,
+    /// The member whose messages, in both directions, wait until this is `None` again.
+    pub(crate) delayed: Option<u64>,
     proposed: u64,
     pub(crate) doubtful: BTreeMap<u64, u64>,
+    /// Each command that was rejected: its member, and why.
+    pub(crate) rejected: Vec<(u64, ProposeError)>,
+    /// The members that have reported that they may be stopped.
+    pub(crate) may_stop: BTreeSet<u64>,
 }
 
 /// Small limits, so that a few entries reach them.
@@ -104,8 +112,11 @@ impl<M: Remembers> Cluster<M> {
             state_job_us: SAVING_US,
             is_full: false,
             slow_disk: None,
+            delayed: None,
             proposed: 0,
             doubtful: BTreeMap::new(),
+            rejected: Vec::new(),
+            may_stop: BTreeSet::new(),
         };
         (1..=members).for_each(|id| cluster.start(id).expect("an empty disk is sound"));
         cluster
@@ -159,7 +170,8 @@ impl<M: Remembers> Cluster<M> {
         let now = Now { monotonic_us: self.now_us, wall_ms: 0 };
         let driver = Driver::new(Member::new(now, start, machine)?);
         let (works, state_jobs) = (VecDeque::new(), VecDeque::new());
-        self.running.insert(id, Process { driver, wal, works, state_jobs, syncing: None });
+        let boot_id = self.boots;
+        self.running.insert(id, Process { driver, boot_id, wal, works, state_jobs, syncing: None });
         for peer in self.disks.keys().copied().filter(|peer| *peer != id).collect::<Vec<_>>() {
             for (one, other) in [(id, peer), (peer, id)] {
                 if let (true, Some(process)) =
@@ -234,14 +246,15 @@ impl<M: Remembers> Cluster<M> {
         });
     }
 
-    fn propose_on(&mut self, leader: u64) {
+    /// Proposes a command as a client of this member would, and does not wait.
+    pub(crate) fn propose_on(&mut self, id: u64) {
         self.proposed += 1;
         let command = format!("command {:040}", self.proposed);
         let mut buffer = EntryBuilder::buffer(command.len());
         buffer.extend_from_slice(command.as_bytes());
-        let proposal_id = ProposalId { boot_id: 1_000_000, sequence: self.proposed };
+        let process = self.running.get_mut(&id).unwrap();
+        let proposal_id = ProposalId { boot_id: process.boot_id, sequence: self.proposed };
         let builder = EntryBuilder::new(buffer, EntryType::Command, 1, GROUP, proposal_id);
-        let process = self.running.get_mut(&leader).unwrap();
         process.driver.push(Event::Propose(builder));
     }
 
@@ -283,7 +296,11 @@ impl<M: Remembers> Cluster<M> {
         }
         for (from, to, message) in std::mem::take(&mut self.sent) {
             idle = false;
-            self.deliver(from, to, message);
+            if self.delayed.is_some_and(|id| id == from || id == to) {
+                self.sent.push_back((from, to, message));
+            } else {
+                self.deliver(from, to, message);
+            }
         }
         if !idle {
             self.now_us += 10;
@@ -411,8 +428,17 @@ impl<M: Remembers> driver::Process for Stepping<'_, M> {
     }
 
     fn respond(&mut self, response: Response<usize>) {
-        if let Response::InDoubt { sequence_max } = response {
-            self.cluster.doubtful.insert(self.id, sequence_max);
+        match response {
+            Response::InDoubt { sequence_max } => {
+                self.cluster.doubtful.insert(self.id, sequence_max);
+            }
+            Response::Proposal { outcome: Err(reason), .. } => {
+                self.cluster.rejected.push((self.id, reason))
+            }
+            Response::LeftLeadership => {
+                self.cluster.may_stop.insert(self.id);
+            }
+            _ => {}
         }
     }
 

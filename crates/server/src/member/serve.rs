@@ -136,12 +136,12 @@ pub(super) async fn serve(
     };
     tracing::info!(by_itself = ended.is_some() || stop_cause.is_some(), "stopping");
     let orderly = async {
-        let mut earliest_stop = None;
+        let mut has_transferred = false;
         if stop_cause.is_some() {
             // It must acknowledge no further write.
             handle.stop();
         } else if ended.is_none() {
-            earliest_stop = transfer_leadership(&handle, election_timeout).await;
+            has_transferred = transfer_leadership(&handle, election_timeout).await;
         }
         background.iter().for_each(JoinHandle::abort);
         clients.stop().await?;
@@ -151,10 +151,12 @@ pub(super) async fn serve(
                 if let Some(backups) = backups.filter(|_| stop_cause.is_none()) {
                     backups.upload_last_changes().await;
                 }
-                if let Some(earliest_stop) = earliest_stop {
-                    tokio::time::sleep_until(earliest_stop).await;
+                if has_transferred {
+                    // This stop waits for the followers that still forward commands here.
+                    handle.transfer_leadership_and_stop();
+                } else {
+                    handle.stop();
                 }
-                handle.stop();
                 member.await
             }
         };
@@ -282,23 +284,14 @@ pub(super) fn security_of(
     Ok(security)
 }
 
-/// A former leader keeps running for this part of an election timeout: by default, one heartbeat.
-const LINGER_DIVISOR: u32 = 10;
-
 /// Transfers leadership to spare clients an election. It waits for at most an election timeout.
-///
-/// After a transfer, returns the time until which the member should keep running. Followers forward
-/// commands to it until they have heard of the new leader. They can repeat a command that this
-/// member refuses, but one that gets no answer is in doubt.
-async fn transfer_leadership(
-    handle: &Handle<KvMachine>,
-    election_timeout: Duration,
-) -> Option<tokio::time::Instant> {
+/// Returns whether a transfer has taken place.
+async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Duration) -> bool {
     let soft_state = handle.status().soft_state;
     if soft_state.role != jangada_raft::RoleKind::Leader {
         // Its priority must not make it the leader while its clients finish.
         handle.prepare_to_stop();
-        return None;
+        return false;
     }
     let transferred =
         tokio::time::timeout(election_timeout, handle.transfer_leadership(None)).await;
@@ -306,12 +299,12 @@ async fn transfer_leadership(
         Ok(Ok(to)) => {
             tracing::info!(to = %to, "transferred leadership");
             handle.prepare_to_stop();
-            return Some(tokio::time::Instant::now() + election_timeout / LINGER_DIVISOR);
+            return true;
         }
         Ok(Err(error)) => tracing::info!(%error, "stopping while leading"),
         Err(_) => tracing::info!("stopping while leading; the leadership transfer timed out"),
     }
-    None
+    false
 }
 
 /// The delay before the member's attributes are proposed again.
