@@ -79,12 +79,12 @@ fn a_member_about_to_stop_transfers_leadership_or_gives_up_in_time() {
     assert!(asked(&harness) && harness.observed.is_empty());
     harness.step([heartbeat(TWO, 2, 0)]);
     let succeeded_us = harness.now_us;
-    while harness.observed.is_empty() {
+    let linger_us = Options::default().election_timeout_us / 10;
+    while harness.observed.is_empty() && harness.now_us < succeeded_us + linger_us {
         harness.sleep();
     }
     assert_eq!(harness.observed, [Observed::LeftLeadership]);
-    let lingered_us = harness.now_us - succeeded_us;
-    assert_eq!(lingered_us, Options::default().election_timeout_us / 10);
+    assert_eq!(harness.now_us - succeeded_us, linger_us);
 
     // The same holds without any leader.
     for mut harness in [Harness::leader(), Harness::new()] {
