@@ -83,6 +83,16 @@ pub trait File: Send + 'static {
         Ok(false)
     }
 
+    /// Asks the disk to overwrite this file in place from now on. A copy-on-write file system
+    /// otherwise needs new blocks for each write, so that a file of zeros reserves nothing. The
+    /// file may be emptied, so its contents must not matter.
+    ///
+    /// # Errors
+    /// If the disk is full ([`io::ErrorKind::StorageFull`]) or fails.
+    fn disable_copy_on_write(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// The free bytes of the disk that holds this file; `None` if that is not known.
     fn free_bytes(&self) -> Option<u64> {
         None

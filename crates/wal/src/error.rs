@@ -122,7 +122,8 @@ pub enum OpenError {
     /// The log has a format version that this program does not know.
     #[error(
         "unsupported WAL format {found}, this version of jangada supports {FORMAT_VERSION}; \
-         run the version that wrote it"
+         run the version that wrote it{}",
+        if *found < FORMAT_VERSION { MIGRATION } else { "" }
     )]
     Format {
         /// The format version.
@@ -223,3 +224,8 @@ impl From<io::Error> for OpenError {
         if is_full(&error) { OpenError::Full } else { OpenError::Io(error) }
     }
 }
+
+/// How the data of an older log gets into this version.
+const MIGRATION: &str = "; to migrate, save a snapshot with that version, and restore it with this \
+                         one into a new directory; for the server, 'jangada snapshot restore FILE \
+                         --bump-revision=0' keeps all revisions and the history";

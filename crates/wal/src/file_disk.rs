@@ -84,6 +84,16 @@ impl FileDisk {
         }
     }
 
+    /// The name of the directory's file system, if that copies on write whatever the log asks for.
+    /// The log has no reserve there, so a full disk also stops the writes that would free space.
+    #[must_use]
+    pub fn file_system_without_reserve(&self) -> Option<&'static str> {
+        cfg_select! {
+            target_os = "linux" => crate::copy_on_write::enforced_by(&self.inner.directory),
+            _ => None,
+        }
+    }
+
     /// The path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
@@ -285,6 +295,11 @@ impl File for FileDiskFile {
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM) => Ok(false),
             Err(error) => Err(error.into()),
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn disable_copy_on_write(&self) -> io::Result<()> {
+        crate::copy_on_write::disable(&self.file)
     }
 
     fn free_bytes(&self) -> Option<u64> {

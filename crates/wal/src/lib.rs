@@ -28,6 +28,8 @@
 #![cfg(unix)]
 
 mod batch;
+#[cfg(target_os = "linux")]
+mod copy_on_write;
 mod disk;
 mod error;
 mod file_disk;

@@ -132,6 +132,7 @@ impl SpareRequest {
                 opened => opened?,
             },
         };
+        file.disable_copy_on_write()?;
         let bytes = self.bytes.max(file.length()?);
         if self.zeroing == Zeroing::Allocate && file.allocate(bytes)? {
             // Otherwise a power failure could bring back the old batches of a recycled file.
