@@ -14,17 +14,16 @@ import (
 	"jangada/tests/testbed"
 )
 
-var (
-	oldServer = flag.String("upgrade-from", "", "test an upgrade from this program to -server")
-	rehearsal = flag.Bool("rehearsal", false, "-server has ../upgrade/next-release.diff applied")
-)
+var oldServer = flag.String("upgrade-from", "", "test an upgrade from this program to -server")
 
 // A front is an API with what the operator of an upgrade needs besides the load.
 type front struct {
 	api
 	// commandOf is like api.command, for one of the builds.
 	commandOf func(b build, m *testbed.Host, all []*testbed.Host) []string
-	put       func(m *testbed.Host, key, value string) error
+	// init lets servers without data begin a cluster. It is nil if they need no order.
+	init func(b build, m *testbed.Host) error
+	put  func(m *testbed.Host, key, value string) error
 	// contents returns all keys. Where the API allows it, they come from the member's own state.
 	contents func(m *testbed.Host) (map[string]string, error)
 
@@ -64,8 +63,6 @@ type upgrade struct {
 	old, holding, new build
 	// The versions that the two builds support, and the one that the cluster must have now.
 	oldVersion, newVersion, version version
-	// hasNextCommand says that the new build has the command of the rehearsal.
-	hasNextCommand bool
 
 	builds map[*testbed.Host]build
 	// kept has the keys that are written once, and must stay to the end.
@@ -74,11 +71,8 @@ type upgrade struct {
 	installed map[*testbed.Host]int
 }
 
-// What an old build says when it refuses a cluster version, and a store's file.
-const (
-	versionRefused = "but this program supports only versions up to"
-	formatRefused  = "the store's file has format"
-)
+// What an old build says when it refuses a cluster version.
+const versionRefused = "but this program supports only versions up to"
 
 func runUpgrades() {
 	*oldServer = must(filepath.Abs(*oldServer))
@@ -104,15 +98,14 @@ func newUpgrade(name string) *upgrade {
 	f.required, f.controls = []string{"reads, succeeded", "writes, succeeded"}, registerControls
 
 	return &upgrade{
-		trial:          newTrial(name, f.api, nil),
-		front:          f,
-		old:            build{"the old build", *oldServer, false},
-		holding:        build{"the new build, holding the version", *server, true},
-		new:            build{"the new build", *server, false},
-		hasNextCommand: *rehearsal && name == "etcd",
-		builds:         map[*testbed.Host]build{},
-		kept:           map[string]string{},
-		installed:      map[*testbed.Host]int{},
+		trial:     newTrial(name, f.api, nil),
+		front:     f,
+		old:       build{"the old build", *oldServer, false},
+		holding:   build{"the new build, holding the version", *server, true},
+		new:       build{"the new build", *server, false},
+		builds:    map[*testbed.Host]build{},
+		kept:      map[string]string{},
+		installed: map[*testbed.Host]int{},
 	}
 }
 
@@ -122,6 +115,7 @@ func (u *upgrade) run(scenario func()) {
 	for _, m := range u.members {
 		u.start(m, u.old)
 	}
+	u.begin(u.old, u.members[0])
 	defer u.finish()
 	defer func() {
 		if reason := recover(); reason != nil && reason != errAbandoned {
@@ -131,7 +125,6 @@ func (u *upgrade) run(scenario func()) {
 
 	u.oldVersion, u.newVersion = u.versionOf(u.old), u.versionOf(u.new)
 	say("  the old build supports %+v, and the new one %+v", u.oldVersion, u.newVersion)
-	u.require(!*rehearsal || u.oldVersion != u.newVersion, "idle rehearsal", "no version is new")
 
 	u.underLoad(func() {
 		u.awaitVersion(u.oldVersion)
@@ -157,7 +150,6 @@ func (u *upgrade) upgradeAndGoBack() {
 	u.replace(first, held)
 	u.restart(second, held)
 	u.replace(third, u.old)
-	u.checkNextCommandIsRefused()
 	u.restart(third, heldLast)
 
 	// The first member goes back with a directory that the new build has created.
@@ -170,7 +162,6 @@ func (u *upgrade) upgradeAndGoBack() {
 	// One member is enough to hold the version.
 	u.restart(first, u.new)
 	u.restart(second, u.new)
-	u.checkNextCommandIsRefused()
 	u.stop(third)
 	u.start(third, u.new)
 	u.awaitVersion(u.newVersion)
@@ -182,12 +173,14 @@ func (u *upgrade) upgradeAndGoBack() {
 		return
 	}
 	u.checkOldBuildRefuses(first, versionRefused)
-	if u.hasNextCommand {
-		u.keep(second, nextCommandKey+"accepted")
-		u.checkCluster()
-		u.checkOldBuildRefuses(first, formatRefused)
-	}
 	u.replace(second, u.new)
+}
+
+// begin gives the order of a first start to the server on m, if that waits for one.
+func (u *upgrade) begin(b build, m *testbed.Host) {
+	if u.front.init != nil {
+		check(u.front.init(b, m))
+	}
 }
 
 func (u *upgrade) start(m *testbed.Host, b build) {
@@ -356,32 +349,6 @@ func (u *upgrade) checkOldBuildRefuses(m *testbed.Host, message string) {
 	})
 }
 
-// In the rehearsal, a put of a key with this prefix is a command of the next version.
-const nextCommandKey = "next-release/"
-
-// checkNextCommandIsRefused needs a low cluster version. To the old build the put is ordinary.
-func (u *upgrade) checkNextCommandIsRefused() {
-	if !u.hasNextCommand {
-		return
-	}
-
-	const key = nextCommandKey + "refused"
-	for _, m := range u.members {
-		if u.builds[m] == u.old {
-			u.keep(m, nextCommandKey+"ordinary")
-			continue
-		}
-		err := u.front.put(m, key, "too early")
-		isRefused := err != nil && strings.Contains(err.Error(), "etcdserver: not capable")
-		u.require(isRefused, "early command", "%s has answered with the error %v", m.Name, err)
-	}
-
-	u.checkCluster()
-	_, isApplied := u.contentsOf(u.members[0])[key]
-	u.require(!isApplied, "early command", "a refused put has taken effect")
-	say("  the new command is refused")
-}
-
 // versionOf returns what a build supports, which is the version of a new cluster of one member.
 func (u *upgrade) versionOf(b build) (found version) {
 	// Another program has the same features as the server, but not its commands.
@@ -395,6 +362,7 @@ func (u *upgrade) versionOf(b build) (found version) {
 	defer m.Remove()
 	m.Start(u.front.commandOf(b, m, []*testbed.Host{m})...)
 	defer m.Kill()
+	u.begin(b, m)
 	u.mustAwait("the version of "+b.name, func() bool {
 		found = u.versionAt(m)
 		return found.features > 0

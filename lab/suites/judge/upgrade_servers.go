@@ -50,6 +50,7 @@ func storeFront(
 	return front{
 		api:        a,
 		commandOf:  storeCommandOf,
+		init:       storeInit,
 		put:        put,
 		contents:   contents,
 		shortenLog: func(u *upgrade) { u.fillLog(12) },
@@ -109,6 +110,19 @@ func storeCommandOf(b build, m *testbed.Host, all []*testbed.Host) []string {
 		words = append(words, "--hold-cluster-version")
 	}
 	return words
+}
+
+func storeInit(b build, m *testbed.Host) error {
+	// A build without this command begins a cluster without it.
+	if exec.Command(b.server, "init", "--help").Run() != nil {
+		return nil
+	}
+	order := exec.Command(b.server, "init", "--endpoints", m.IP+":2379",
+		"--cluster-secret-file", m.Folder+"/secret")
+	if said, err := order.CombinedOutput(); err != nil {
+		return fmt.Errorf("%w: %s", err, said)
+	}
+	return nil
 }
 
 func storeBackUp(b build, m *testbed.Host, file string) error {
