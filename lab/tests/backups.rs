@@ -2,7 +2,7 @@
 //! has those with an object store and encryption.
 
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::Duration;
 
 use jangada_etcd::proto::etcdserverpb::ResponseHeader;
@@ -25,13 +25,12 @@ fn scheduled(plan: Plan) -> Plan {
 async fn start(plan: Plan) -> Cluster {
     let mut cluster = plan.prepare();
     std::fs::create_dir(cluster.home().join(DIRECTORY)).unwrap();
-    cluster.start_all().await;
+    cluster.begin().await;
     cluster
 }
 
 fn jangada(cluster: &Cluster, words: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
-    command.args(words).current_dir(cluster.home()).output().expect("the program runs")
+    cluster.jangada(0, words).output().expect("the program runs")
 }
 
 fn url_of(directory: &Path) -> String {

@@ -35,7 +35,7 @@ pub(crate) async fn settled(cluster: &Cluster, count: usize) -> BTreeMap<String,
 }
 
 /// Waits until a server without data gives `reason` to a readiness probe.
-async fn waits_because(cluster: &Cluster, member: usize, reason: &str) {
+pub(crate) async fn waits_because(cluster: &Cluster, member: usize, reason: &str) {
     let address = cluster.members[member].client_url.trim_start_matches("http://");
     let answer =
         until(async || get_http(address, "/readyz").await.filter(|body| body.contains(reason)));
@@ -95,6 +95,7 @@ fn a_cluster_is_bootstrapped_only_when_every_member_has_proven_to_be_empty() {
         assert!(cluster.members.iter().all(|member| !member.data.join("member").exists()));
 
         cluster.start(2);
+        cluster.init().await;
         let ids = settled(&cluster, 3).await;
         until(async || cluster.client(2).put_key("a", "1").await.ok()).await;
         for member in 0..3 {
@@ -295,21 +296,6 @@ fn a_server_with_the_data_of_another_cluster_keeps_it_and_both_sides_say_so() {
 }
 
 #[test]
-fn a_server_that_must_never_start_empty_waits_for_data() {
-    run(LIMIT, async {
-        let mut cluster = Plan::joining(1).prepare();
-        cluster.start_with(0, &["--never-start-empty"]);
-        waits_because(&cluster, 0, "must never begin an empty cluster").await;
-        assert!(cluster.terminate(0).await.success());
-        cluster.start(0);
-        let ids = settled(&cluster, 1).await;
-        assert!(cluster.terminate(0).await.success());
-        cluster.start_with(0, &["--never-start-empty"]);
-        assert_eq!(settled(&cluster, 1).await, ids);
-    });
-}
-
-#[test]
 fn flags_that_cannot_work_are_refused_with_the_reason() {
     run(LIMIT, async {
         let cluster = Plan::new(Program::Jangada, 1).prepare();
@@ -341,6 +327,7 @@ fn a_cluster_with_a_password_for_root_never_serves_without_authentication() {
         for member in 0..2 {
             cluster.start(member);
         }
+        cluster.init().await;
         for is_first in [true, false] {
             until(async || {
                 let refusal = cluster.client(0).put_key("a", "1").await.expect_err("it is closed");

@@ -118,7 +118,9 @@ fn served_metrics_are_documented() {
     run(LIMIT, async {
         let plan = Plan::joining(1).flag("metrics", "extensive");
         let plan = plan.flag("audit-log", "audit.log").flag("backup-url", "backups");
-        let cluster = plan.flag("listen-consul-urls", "http://127.0.0.1:0").start().await;
+        let mut cluster = plan.flag("listen-consul-urls", "http://127.0.0.1:0").prepare();
+        std::fs::create_dir(cluster.home().join("backups")).unwrap();
+        cluster.begin().await;
         until(async || cluster.metric(0, "jangada_backup_size_bytes").await).await;
         let served = exposition(&cluster, 0).await.kinds;
         let documented = documented("Served");

@@ -12,7 +12,7 @@ pub(crate) const WIDTH: usize = 80;
 
 /// The headings of `jangada --help`, each with the names of its commands.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Run servers", &["dev", "server", "zookeeper", "agent", "gateway"]),
+    ("Run servers", &["dev", "server", "init", "zookeeper", "agent", "gateway"]),
     ("Read and write keys", &["put", "get", "del", "watch", "txn"]),
     ("Coordinate processes", &["lease", "lock", "elect"]),
     (

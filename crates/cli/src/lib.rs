@@ -112,6 +112,7 @@ fn run_command(
     match &arguments.command {
         Command::Server { flags } => server::run(flags.clone()),
         Command::ZooKeeper(options) => zookeeper::run(options),
+        Command::Init(init) => commands::init::run(client, init),
         Command::Agent(flags) => agent::run(client, flags),
         Command::Dev(options) => dev::run(options, program),
         Command::Put(put) => commands::kv::put(client, put),

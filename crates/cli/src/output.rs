@@ -169,6 +169,11 @@ pub(crate) fn base64(bytes: &[u8]) -> String {
     text
 }
 
+/// A server's text on one line, without the control characters that could drive a terminal.
+pub(crate) fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

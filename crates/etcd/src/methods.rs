@@ -91,7 +91,7 @@ macro_rules! method_table {
             MemberList: Unary(cluster::member_list),
                 row(CLUSTER, "MemberList", Needs::Known)
                     .json(&["/v3/cluster/member/list"])
-                    .catching_up(CatchingUp::Reads);
+                    .catching_up(CatchingUp::ListsMembers);
             MemberPromote: Unary(cluster::member_promote),
                 row(CLUSTER, "MemberPromote", Needs::Root)
                     .json(&["/v3/cluster/member/promote"])
@@ -308,7 +308,8 @@ pub(crate) enum ReadIndex {
 /// | `Waits` | runs | waits | waits |
 /// | `AlwaysWaits` | waits | waits | waits |
 /// | `Serves` | runs | runs | runs |
-/// | `Reads` | runs | waits, unless the store is empty | runs |
+/// | `Reads` | runs | waits | runs |
+/// | `ListsMembers` | runs | waits, unless the store is empty | runs |
 /// | `Inspects` | runs | waits | fails |
 /// | `Maintains` | runs | waits | runs |
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -321,6 +322,8 @@ pub(crate) enum CatchingUp {
     Serves,
     /// A read that may be serializable. Its handler decides after a crash (`kv::before_read`).
     Reads,
+    /// The same for the member list, which an empty store takes from the flags.
+    ListsMembers,
     /// It shows this member's copy of the store, or its revision.
     Inspects,
     /// It works on this member's files, and shows nothing of them.

@@ -55,8 +55,8 @@ pub use crate::machine::versions::{COMMAND_VERSION_MAX, FEATURE_LEVEL, Versions}
 pub use crate::machine::{ApplyResult, BatchEnd, Placement, StateMachine};
 pub use crate::member::metadata::Quarantine;
 pub use crate::member::{
-    ChangeError, LeaderCall, LeaderCallError, LeaderCaller, Options, SpaceReport, Stage,
-    StageObserver, StartError, StartupWarning, Status, StopReason,
+    ChangeError, Consent, FirstStartWait, LeaderCall, LeaderCallError, LeaderCaller, Options,
+    SpaceReport, Stage, StageObserver, StartError, StartupWarning, Status, StopReason, Witnesses,
 };
 pub use crate::runtime::local::{LocalCluster, LocalMembers};
 pub use crate::runtime::{

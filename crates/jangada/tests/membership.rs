@@ -170,12 +170,21 @@ fn any_member_can_request_a_leadership_transfer() {
     drop(two);
 }
 
+/// Begins a cluster of three that has not heard of its third member.
+fn start_first_two(members: &[(NodeId, String)], directory: &Path) -> [Node<Journal>; 2] {
+    [1, 2].map(|id| {
+        let mut config = config(NodeId(id), members, directory);
+        config.witnesses = None;
+        Node::start(config, Journal::default()).wait().expect("up")
+    })
+}
+
 #[test]
 fn the_cluster_version_rises_once_every_member_supports_it() {
     let directory = tempfile::tempdir().expect("a folder");
     let members = places(3);
     let start = |id: u64| start(NodeId(id), &members, directory.path()).expect("up");
-    let nodes = [start(1), start(2)];
+    let nodes = start_first_two(&members, directory.path());
     propose(&nodes[0], b"a");
     assert!(!nodes[0].handle().supports_version(FEATURE_LEVEL), "the third has not connected yet");
     let third = start(3);
@@ -189,7 +198,7 @@ fn one_follower_holds_the_cluster_version_until_it_starts_without_that_option() 
     let directory = tempfile::tempdir().expect("a folder");
     let members = places(3);
     let start = |id: u64| start(NodeId(id), &members, directory.path()).expect("up");
-    let nodes = [start(1), start(2)];
+    let nodes = start_first_two(&members, directory.path());
     propose(&nodes[0], b"a");
 
     let mut holding = config(NodeId(3), &members, directory.path());

@@ -40,7 +40,9 @@ pub use join::{
     round_trip,
 };
 pub use message::*;
-pub use security::{Accepting, Duplex, PeerListener, Secured, Security, host_of, is_secured};
+pub use security::{
+    Accepting, Duplex, PeerListener, Proven, Secured, Security, host_of, is_secured,
+};
 pub use snapshot::*;
 pub use transport::{
     Dial, DownReason, Peer, PeerAction, PeerStats, PeerTable, SendError, Transport,

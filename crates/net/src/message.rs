@@ -164,6 +164,10 @@ pub enum PeerMessage {
     Pong(Pong),
     /// Tests that the entries connection carries more than one packet's worth of bytes.
     Padding,
+    /// The boot count that the sender's data directory has durably reached since its start. The
+    /// receiver's transport takes it, and rejects a later start that does not exceed it. Sent from
+    /// protocol version 2 on.
+    BootCount(u32),
     /// A message for the receiving host itself, and not for one of its members.
     Host(HostMessage),
 }
@@ -276,6 +280,7 @@ impl PeerMessage {
             | PeerMessage::HashDiffers { .. }
             | PeerMessage::Ping { .. }
             | PeerMessage::Pong(_)
+            | PeerMessage::BootCount(_)
             | PeerMessage::Host(_) => ConnectionClass::Control,
         }
     }

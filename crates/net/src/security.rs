@@ -19,6 +19,12 @@ pub trait Security: Send + Sync {
     /// Does the handshake on a connection accepted from `remote`. The transport limits the time.
     fn accept(&self, stream: TcpStream, remote: SocketAddr) -> Accepting<'_>;
 
+    /// As [`Security::accept`], but also tells whether the dialer has shown a trusted certificate
+    /// that names the host from which it dials. By default, none has.
+    fn accept_with_proof(&self, stream: TcpStream, remote: SocketAddr) -> Accepting<'_, Proven> {
+        Box::pin(async move { Ok((self.accept(stream, remote).await?, false)) })
+    }
+
     /// The initial state of a connection to `host`.
     ///
     /// # Errors
@@ -45,7 +51,10 @@ pub(crate) fn socket_to(target: SocketAddr, security: Option<&dyn Security>) -> 
 }
 
 /// A handshake in progress on the accepting side.
-pub type Accepting<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Duplex>>> + 'a>>;
+pub type Accepting<'a, T = Box<dyn Duplex>> = Pin<Box<dyn Future<Output = io::Result<T>> + 'a>>;
+
+/// An accepted connection, and whether its dialer has proven its host.
+pub type Proven = (Box<dyn Duplex>, bool);
 
 /// An accepted connection, plain or secured, that gives access to its socket.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + AsFd {}

@@ -110,6 +110,11 @@ pub trait Cluster {
     /// [`RequestError::NoLeader`], [`RequestError::Stopped`].
     fn renew_time(&self) -> impl Future<Output = Result<(), RequestError>> + Send;
 
+    /// What this member waits for because it has no data yet, with advice for its operator.
+    fn first_start_wait(&self) -> Option<String> {
+        None
+    }
+
     /// Whether this member's disk is full.
     fn is_disk_full(&self) -> bool {
         false

@@ -120,6 +120,8 @@ struct State {
     observed: BTreeMap<(EventKind, String), Observation>,
     /// Why declared servers are no members.
     waits: Vec<String>,
+    /// What this server's own member waits for before its first start.
+    own_wait: Option<String>,
     /// When `waits` was last set.
     waits_confirmed_ms: u64,
 }
@@ -226,6 +228,14 @@ impl Journal {
         let mut state = self.state();
         state.waits = reasons.iter().take(SHOWN_MAX).cloned().collect();
         state.waits_confirmed_ms = unix_ms();
+    }
+
+    pub(crate) fn set_own_wait(&self, reason: Option<String>) {
+        self.state().own_wait = reason;
+    }
+
+    pub(crate) fn own_wait(&self) -> Option<String> {
+        self.state().own_wait.clone()
     }
 
     /// How often an event has happened.

@@ -10,6 +10,7 @@
 //! - [`cluster_tasks`] and [`LeaderCallRouter`] are the tasks that take part in decisions, and so
 //!   also run in the simulator. [`spawn_monitors`] starts those that measure and log.
 //! - [`joining`] bootstraps, repairs and resizes a cluster whose servers only declare its members.
+//! - [`life_cycle`] runs one member after another, and moves their files.
 //! - [`backup`] stores, verifies and prunes backups.
 //! - [`audit`] writes the lines in which a front says who has changed what, and [`traces`] sends
 //!   where the time of its calls goes.
@@ -21,6 +22,7 @@ mod application;
 pub mod audit;
 pub mod backup;
 mod cluster;
+mod directory;
 mod duration;
 mod errors;
 mod fatal;
@@ -28,6 +30,7 @@ mod ids;
 pub mod joining;
 mod journal;
 mod leader_calls;
+pub mod life_cycle;
 mod member;
 pub mod membership;
 mod metrics;

@@ -6,4 +6,4 @@ pub mod config;
 pub mod etcd_file;
 mod member;
 
-pub use member::{Restoration, Restored, RunError, has_data, restore, run};
+pub use member::{InitOffer, Restoration, Restored, RunError, has_data, read_secret, restore, run};

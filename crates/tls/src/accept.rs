@@ -63,7 +63,7 @@ impl AcceptorSettings {
 #[derive(Debug)]
 pub struct Acceptor {
     files: Reload<Files>,
-    check_origin: bool,
+    pub(crate) check_origin: bool,
     pub(crate) names: AllowedNames,
 }
 

@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use jangada_net::{Accepting, Duplex, Secured, Security};
+use jangada_net::{Accepting, Duplex, Proven, Secured, Security};
 use rustls::ClientConnection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -82,6 +82,10 @@ impl PeerSecurity {
 
 impl Security for PeerSecurity {
     fn accept(&self, stream: TcpStream, remote: SocketAddr) -> Accepting<'_> {
+        Box::pin(async move { Ok(self.accept_with_proof(stream, remote).await?.0) })
+    }
+
+    fn accept_with_proof(&self, stream: TcpStream, remote: SocketAddr) -> Accepting<'_, Proven> {
         Box::pin(async move {
             let acceptor = self.acceptor.as_ref().ok_or_else(|| {
                 io::Error::other("this member has no certificate; set --peer-cert-file")
@@ -89,14 +93,19 @@ impl Security for PeerSecurity {
             let (stream, certificate) = acceptor.accept(stream, remote).await?;
             let stream = Stream::Tls(Box::new(stream));
             let Some(certificate) = certificate else {
-                return Ok(Box::new(stream) as Box<dyn Duplex>);
+                return Ok((Box::new(stream) as Box<dyn Duplex>, false));
             };
+            // A certificate that names no host passes the check of its origin.
+            let names_host =
+                !certificate.host_names.is_empty() || !certificate.addresses.is_empty();
+            let is_proven = acceptor.acceptor.check_origin && names_host;
+
             let revoked = acceptor.until_revoked(certificate);
             let revocation = Box::pin(async move {
                 revoked.await;
                 tracing::warn!(%remote, "closed a peer's connection: certificate revoked");
             });
-            Ok(Box::new(Accepted { stream, revocation: Some(revocation) }))
+            Ok((Box::new(Accepted { stream, revocation: Some(revocation) }), is_proven))
         })
     }
 

@@ -52,7 +52,7 @@ pub mod joining {
 
 /// How a server moves in from ZooKeeper and back out, for the simulator too.
 pub mod moving {
-    pub use crate::import::{Content, FileKind, FileSystem, Files, LocalFiles, Trust};
+    pub use crate::import::{Files, Trust};
     pub use crate::member::TreeApplication;
     pub use crate::member::first_tree::Restore;
     pub use crate::member::folder::Identity;

@@ -16,13 +16,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use jangada::NodeId;
 use jangada::backend::{Inbox, PeerTransport, QueueFull};
 use jangada::raw::{self, Opened};
 use jangada_listen::{ConnectionSlot, Limiter, Limits, Security, Server, ShutdownSignal};
 use jangada_net::{ConnectionClass, Peer, PeerListener};
 use jangada_ops::audit::AuditLog;
-use jangada_ops::joining::{ExitCause, IfRemoved, LocalData, NextStep, OtherCluster, Source};
+use jangada_ops::backup::BackupWitness;
+use jangada_ops::joining::{ExitCause, IfRemoved, LocalData, Source, answer_init_file};
+use jangada_ops::life_cycle::{self, Ending, Found, Phase};
 use jangada_ops::{
     LeaderCallRouter, LocalMember, LocalMemberOptions, Metrics, Monitored, Signals, Spawn, Startup,
     TokioRuntime, cluster_tasks,
@@ -44,7 +47,7 @@ use crate::member::roster::Roster;
 use crate::member::servers::{self, Servers, name_of};
 use crate::member::{Context, RunError, TreeApplication, first_tree, random, server_of, tasks};
 use crate::service::{Shared, TAG_TOUCHES};
-use crate::state::FirstTree;
+use crate::state::{FirstTree, Origin};
 
 /// How many connections may wait to be accepted. The number is large because all clients of a
 /// failed server reconnect at once.
@@ -56,14 +59,6 @@ const HTTP_CONNECTIONS: usize = 64;
 /// How many heartbeats a leader sends per election timeout, so that a few lost ones cause no
 /// election.
 const HEARTBEATS: u64 = 10;
-
-/// What the process does after a run of the server has ended.
-enum Next {
-    Exit,
-    Restart,
-    /// It keeps its data and serves nobody, until this other cluster has gone.
-    StandBy(Box<OtherCluster>),
-}
 
 /// What outlives the runs of a server.
 struct Process {
@@ -79,6 +74,47 @@ struct Process {
     limits: Limits,
 }
 
+/// The server's part in the life cycle.
+struct Runs<'a> {
+    process: &'a Process,
+    /// The configuration of the next run.
+    config: Config,
+    runtime: &'a tokio::runtime::Runtime,
+    signals: Signals,
+    /// Whether the last run has found that its member has handed the tree back.
+    is_retired: bool,
+}
+
+impl life_cycle::Server for Runs<'_> {
+    type Error = RunError;
+
+    fn look(&mut self) -> Result<Found, RunError> {
+        Ok(match self.process.folder.identity()? {
+            Some(_) if std::mem::take(&mut self.is_retired) => Found::Retired,
+            Some(_) => Found::Member,
+            None => Found::Nothing,
+        })
+    }
+
+    fn holds_data(&mut self) -> Result<bool, RunError> {
+        self.process.folder.holds_data()
+    }
+
+    /// As in ZooKeeper, a server that was removed does not exit, but waits to be added again.
+    fn if_removed(&mut self) -> IfRemoved {
+        IfRemoved::Rejoin
+    }
+
+    async fn run(&mut self, phase: Phase) -> Result<Ending, RunError> {
+        // Dropping the `LocalSet` drops the run's tasks, which closes their ports.
+        let runtime = self.runtime;
+        let ending = LocalSet::new().block_on(runtime, run_once(self, phase))?;
+        self.config.force_new_cluster = false;
+        self.config.ensemble = self.process.files.ensemble();
+        Ok(ending)
+    }
+}
+
 /// The file beside `myid` that allows a first start in spite of `db.autocreate=false`.
 const INITIALIZE: &str = "initialize";
 
@@ -86,7 +122,7 @@ const INITIALIZE: &str = "initialize";
 ///
 /// # Errors
 /// If the server cannot start, or has to stop. No data is lost.
-pub fn run(mut config: Config) -> Result<(), RunError> {
+pub fn run(config: Config) -> Result<(), RunError> {
     std::panic::set_hook(Box::new(|panic| jangada_ops::broken(panic)));
     jangada_listen::raise_open_files_limit();
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -103,7 +139,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     }
     let clients = jangada_listen::client_runtime(limits.threads)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut signals = runtime.block_on(async { Signals::open() })?;
+    let signals = runtime.block_on(async { Signals::open() })?;
     let security = Arc::new(servers::security(config.peer_tls.as_ref())?);
     let (data_dir, log_dir) = (config.data_dir.canonicalize()?, config.log_dir.canonicalize()?);
     let process = Process {
@@ -116,18 +152,16 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         clients: clients.handle().clone(),
         limits,
     };
-    let mut other_cluster = None;
-    let ended = loop {
-        let run = run_once(config.clone(), &process, other_cluster.take(), &mut signals);
-        // Dropping the `LocalSet` drops the run's tasks, which closes their ports.
-        match LocalSet::new().block_on(&runtime, run) {
-            Ok(Next::Restart) => {}
-            Ok(Next::StandBy(other)) => other_cluster = Some(other),
-            ended => break ended.map(drop),
-        }
-        config.force_new_cluster = false;
-        config.ensemble = process.files.ensemble();
+    let mut runs =
+        Runs { process: &process, config, runtime: &runtime, signals, is_retired: false };
+    let directory = process.folder.directory();
+    let life = life_cycle::live(&mut runs, &process.servers.joiner, &directory).now_or_never();
+    let ended = match life.expect("each run blocks on the runtime") {
+        Ok(None) => Ok(()),
+        Ok(Some(cause)) => Err(cause.into()),
+        Err(error) => Err(error),
     };
+    drop(runs);
     // Exit without waiting for blocking work, such as a DNS lookup.
     clients.shutdown_background();
     runtime.shutdown_background();
@@ -136,13 +170,10 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
 }
 
 /// Runs the server once: opens the ports, waits for an admission if the server has no data, and
-/// then runs the member until it stops. With an `other_cluster`, it only stands by.
-async fn run_once(
-    mut config: Config,
-    process: &Process,
-    other_cluster: Option<Box<OtherCluster>>,
-    signals: &mut Signals,
-) -> Result<Next, RunError> {
+/// then runs the member until it stops. A member that is blocked only waits.
+async fn run_once(runs: &mut Runs<'_>, phase: Phase) -> Result<Ending, RunError> {
+    let Runs { process, config, signals, is_retired, .. } = runs;
+    let (process, mut config) = (*process, config.clone());
     let Process { folder, servers, .. } = process;
     let identity = folder.identity()?;
     identity.iter().for_each(|identity| take_reassigned_ports(&mut config, identity));
@@ -166,18 +197,26 @@ async fn run_once(
     drop(bind_own(config, |own| own.peer_port)?);
     let election_port = bind_own(config, |own| own.election_port)?;
     let mut ports = Ports::open(&context, &process.clients)?;
-    let identity = check_data(config, process, identity)?;
+    *is_retired = has_handed_back(config, process, identity.as_ref())?;
+    if *is_retired {
+        ports.listeners.stop().await?;
+        return Ok(Ending::Again);
+    }
     spawn(&context, async |context| tasks::follow_health(&context).await);
+    let handler = Arc::clone(servers.joiner.visit_handler());
+    spawn_local(answer_init_file(config.data_dir.clone(), handler));
 
     let listener =
         |socket: Socket| PeerListener { socket: socket.into(), secured: servers.has_tls };
     let copy = election_port.as_ref().map(Socket::try_clone).transpose()?;
     let visits = servers.joiner.visits();
     let waiting = async {
-        match (other_cluster, identity) {
-            (Some(other_cluster), _) => servers.joiner.stand_by(&other_cluster).await,
-            (None, Some(identity)) => return Ok(Some((identity, None))),
-            (None, None) => return join(config, process).await.map(Some),
+        match (&phase, identity) {
+            (Phase::Blocked(blocker), _) => {
+                servers.joiner.wait_out(blocker, &folder.directory()).await;
+            }
+            (_, Some(identity)) => return Ok(Some((identity, None))),
+            (_, None) => return join(config, process).await.map(Some),
         }
         Ok(None)
     };
@@ -191,8 +230,8 @@ async fn run_once(
         Some(Some(identity)) => {
             run_member(&mut ports, process, identity, election_port.map(listener), signals).await
         }
-        Some(None) => Ok(Next::Restart),
-        None => Ok(Next::Exit),
+        Some(None) => Ok(Ending::Again),
+        None => Ok(Ending::Signal),
     };
     ports.listeners.stop().await?;
     next
@@ -204,36 +243,44 @@ async fn join(
     config: &Config,
     Process { folder, files, zookeeper, servers, .. }: &Process,
 ) -> Result<(Identity, Option<FirstTree>), RunError> {
+    let directory = folder.directory();
+    let backups =
+        config.backup.iter().map(|backup| first_tree::repository(config, &backup.location));
+    let witness = BackupWitness::new(backups.collect::<Result<Vec<_>, _>>()?);
     let local_data = || LocalData {
         source: if config.restore_from.is_some() { Source::Backup } else { Source::Empty },
         is_reading: false,
-        has_old_data: folder.has_former_data(),
+        has_old_data: directory.has_former(),
+        backups: witness.answer(),
         // A fence shows that this server has had data.
         never_starts_empty: (!config.may_start_empty || zookeeper.is_fenced())
             && !config.data_dir.join(INITIALIZE).exists(),
     };
-    let (identity, tree) = arrive(servers, &config.ensemble, zookeeper, local_data).await?;
+    let (identity, tree) = tokio::select! {
+        arrived = arrive(servers, &config.ensemble, zookeeper, local_data) => arrived?,
+        never = witness.ask() => match never {},
+    };
     if !identity.terms.is_initial_member
         && servers.follows_reconfigs(&config.ensemble, identity.ensemble())
     {
         files.update(config.id, identity.ensemble());
     }
-    folder.discard()?;
+    directory.discard().map_err(|error| folder.unusable(error))?;
     folder.save(&identity)?;
     Ok((identity, tree))
 }
 
-/// Returns the `identity`, unless its member has handed the tree back. Fails if the data does not
-/// fit the configuration, or if ZooKeeper has written more since Jangada took over.
-fn check_data(
+/// Whether the member of `identity` has handed the tree back. Fails if the data does not fit the
+/// configuration, or if ZooKeeper has written more since Jangada took over.
+fn has_handed_back(
     config: &Config,
     Process { folder, zookeeper, .. }: &Process,
-    identity: Option<Identity>,
-) -> Result<Option<Identity>, RunError> {
+    identity: Option<&Identity>,
+) -> Result<bool, RunError> {
     let Some(identity) = identity else {
         return match config.force_new_cluster {
             true => Err(folder.unusable("--force-new-cluster needs a server that has data")),
-            false => Ok(None),
+            false => Ok(false),
         };
     };
     if let Some(owner) =
@@ -243,13 +290,13 @@ fn check_data(
             .unusable(format!("it holds the data of server.{owner}, but myid is {}", config.id)));
     }
     if !identity.is_retired(zookeeper)? {
-        return Ok(Some(identity));
+        return Ok(false);
     }
     if config.force_new_cluster {
         return Err(folder.unusable("its tree was handed back; leave --force-new-cluster out"));
     }
     tracing::warn!("this server has handed its tree back to ZooKeeper, and now moves in again");
-    folder.retire().map(|()| None)
+    Ok(true)
 }
 
 /// Runs the member and its tasks until a signal arrives, the member fails or must not go on, its
@@ -260,15 +307,18 @@ async fn run_member(
     (identity, tree): (Identity, Option<FirstTree>),
     election_port: Option<PeerListener>,
     signals: &mut Signals,
-) -> Result<Next, RunError> {
+) -> Result<Ending, RunError> {
     let Process { folder, servers, .. } = process;
     let context = &Arc::clone(&ports.context);
     let config = &context.config;
     servers.declare_at_start(&config.ensemble, identity.ensemble());
     let opened = match open(context, folder, &identity, election_port) {
-        Err(RunError::Stopped(cause)) => return after_stop(process, cause),
+        Err(RunError::Stopped(cause)) => return Ok(Ending::Member(cause)),
         opened => opened?,
     };
+    if identity.terms.is_initial_member && identity.terms.origin == Origin::Empty {
+        servers.joiner.visit_handler().set_began_empty();
+    }
     let handle = opened.handle();
     let mut member = spawn_local(opened.run());
     spawn_tasks(context)?;
@@ -283,11 +333,11 @@ async fn run_member(
         });
         serve(ports, process, &identity, tree).await.map(|()| None)
     };
-    let (mut stop_cause, mut next) = (None, Ok(Next::Restart));
+    let (mut stop_cause, mut next) = (None, Ok(Ending::Again));
     let mut ended = None;
     tokio::select! {
         stopped = &mut member => ended = Some(stopped),
-        () = signals.stop() => next = Ok(Next::Exit),
+        () = signals.stop() => next = Ok(Ending::Signal),
         done = duties => match done {
             Ok(found) => stop_cause = found,
             Err(error) => next = Err(error),
@@ -305,8 +355,8 @@ async fn run_member(
         None => member.await,
     };
     match (ended.map_err(io::Error::other)?, stop_cause) {
-        (Err(error), _) => after_stop(process, error.into()),
-        (Ok(()), Some(stop_cause)) => after_stop(process, stop_cause.into()),
+        (Err(error), _) => Ok(Ending::Member(error.into())),
+        (Ok(()), Some(stop_cause)) => Ok(Ending::Member(stop_cause.into())),
         (Ok(()), None) => next,
     }
 }
@@ -331,6 +381,7 @@ async fn serve(
     let requests = Requests::open(config, &mover);
     mover.move_in(tree).await?;
     context.has_moved_in.store(true, Ordering::Relaxed);
+    servers.joiner.visit_handler().set_serving();
     // As in ZooKeeper, the file allows one first start. Most servers have none.
     let _ = std::fs::remove_file(config.data_dir.join(INITIALIZE));
     let listen = |address: &Address| ports.listen_for_clients(address);
@@ -343,22 +394,6 @@ async fn serve(
     folder.save(&identity)?;
     tokio::join!(mover.hand_back(), requests.report());
     Ok(())
-}
-
-/// Prepares for the run that follows a stopped member. As in ZooKeeper, a server that was removed
-/// does not exit, but waits to be added again.
-fn after_stop(
-    Process { folder, servers, .. }: &Process,
-    cause: ExitCause,
-) -> Result<Next, RunError> {
-    match servers.joiner.after_stop(&cause, IfRemoved::Rejoin) {
-        NextStep::StandBy(other_cluster) => return Ok(Next::StandBy(other_cluster)),
-        NextStep::Restart => {}
-        NextStep::Rejoin => folder.vacate()?,
-        NextStep::Discard => folder.discard()?,
-        NextStep::Exit => return Err(cause.into()),
-    }
-    Ok(Next::Restart)
 }
 
 /// Opens the member's log and its port for peers, and stores the member in `context`.
@@ -377,6 +412,8 @@ fn open(
         advertised: start.advertised,
         initial_cluster_state: start.initial_cluster_state,
         peer_keys: start.peer_keys,
+        // The servers have asked the witnesses before they drew their members.
+        witnesses: None,
         options: raw::Options::within(config.memory_limit),
         ..raw::Config::new(NodeId(start.member), [], folder.log())
     };

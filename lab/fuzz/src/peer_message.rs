@@ -110,6 +110,7 @@ fn bounded(message: &PeerMessage) {
         PeerMessage::Host(_)
         | PeerMessage::Ping { .. }
         | PeerMessage::Padding
+        | PeerMessage::BootCount(_)
         | PeerMessage::EntriesResponse { .. }
         | PeerMessage::Snapshot(_)
         | PeerMessage::AdminRequest { .. }
@@ -173,7 +174,7 @@ fn seal_proposals(fixed: &mut [u8], payloads: &[u8]) {
 /// A valid message whose type and fields come from the input.
 pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
     let raft = |message| PeerMessage::Raft(message);
-    match input.byte() % 24 {
+    match input.byte() % 25 {
         0 => {
             let (term, last) = (Term(input.small()), log_id(input));
             raft(Message::PreVoteRequest(PreVoteRequest { term, last }))
@@ -249,6 +250,7 @@ pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
             padding_age_us: input.number(),
         }),
         23 => PeerMessage::Padding,
+        24 => PeerMessage::BootCount(input.number() as u32),
         _ => {
             let (first, last) = (log_id(input), Index(input.small()));
             PeerMessage::EntriesRequest { first, last }

@@ -27,6 +27,10 @@ const CONTEST_US: u64 = 10_000_000;
 /// before the admission arrived.
 const ADMISSION_US: u64 = 2_000_000;
 
+/// For this time after its last repetition, an order of `jangada init` may still begin a cluster:
+/// its lifetime, a census that waits for a silent server, and a pause of the machine.
+const ORDER_US: u64 = 15_000_000;
+
 /// The mistakes that no server can detect in time. `docs/operating/joining.md` has the same list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Undetectable {
@@ -36,6 +40,8 @@ pub(crate) enum Undetectable {
     ImageOutOfReach,
     /// An older image returns together with an older list of servers.
     ImageWithItsList,
+    /// All initial members lose their disks, have no backups, and hear of no other member in time.
+    ClusterOutOfReach,
 }
 
 /// The invariants that two histories of one cluster can break. Each history lacks the other's
@@ -162,6 +168,16 @@ impl Checks {
             "no empty cluster begins if ruled out",
             || format!("m{machine} bootstraps one"),
         );
+        let is_ordered = world.ordered_us.get().is_some_and(|at_us| now_us() < at_us + ORDER_US);
+        self.require(
+            is_ordered || world.kind != Kind::Declared,
+            "only init begins a cluster",
+            || format!("m{machine} bootstraps one"),
+        );
+        self.require(world.backups.get() != Some(true), "no cluster begins beside backups", || {
+            format!("m{machine} bootstraps one")
+        });
+
         let declared: Vec<Machine> = machines_of(&census.own.declaration).collect();
         for other in world.each(|at, server| server.volume.data.as_ref()?.has_entries.then_some(at))
         {
@@ -173,8 +189,7 @@ impl Checks {
                 "nothing is bootstrapped in contact with a cluster",
                 || format!("m{machine} bootstraps one, although m{other} runs a member"),
             );
-            let must_ask = is_declared && world.kind == Kind::Declared;
-            self.require(!must_ask, "all declared servers are empty at a bootstrap", || {
+            self.require(!is_declared, "all declared servers are empty at a bootstrap", || {
                 format!("m{machine} bootstraps a cluster, although m{other} has data")
             });
             self.may_wait.set(true);
@@ -277,6 +292,10 @@ impl Checks {
             ExitCause::Server(StopCause::Outdated(_)) => ("outdated", data.is_image),
             ExitCause::Server(StopCause::SplitBrain(_)) => {
                 ("contested", has_other_cluster() || self.may_wait.get())
+            }
+            ExitCause::Server(StopCause::Claimed(_)) => {
+                self.may_wait.set(true);
+                ("claimed", has_other_cluster())
             }
             ExitCause::Server(StopCause::Unreached) => ("given up", true),
             ExitCause::Server(StopCause::Abandoned) => ("abandoned", true),

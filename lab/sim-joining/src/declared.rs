@@ -1,6 +1,7 @@
-//! The life of `jangada server` with `--initial-cluster-state auto`, as in its `member` module.
+//! What `jangada server` does in its life cycle, with `--initial-cluster-state auto`.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -11,9 +12,10 @@ use jangada::raw::{InitialClusterState, MemberAddress};
 use jangada_net::{MemberInfo, MemberList};
 use jangada_ops::Cluster;
 use jangada_ops::joining::{
-    Arrival, Declaration, Declared, ExitCause, IfRemoved, LocalData, Policy, Source, Start,
-    forget_joined_members, reconciler,
+    Arrival, Declaration, Declared, ExitCause, IfRemoved, Policy, Start, forget_joined_members,
+    reconciler,
 };
+use jangada_ops::life_cycle::{self, Ending, Found, Phase};
 use jangada_sim::runtime::executor::{Spawner, first, random, sleep};
 
 use crate::ledger::Command;
@@ -35,7 +37,7 @@ pub(crate) async fn run(world: &Rc<World>, spawner: Spawner) {
             sleep(FILE_INTERVAL).await;
         }
     };
-    first(follow_file, run_members(&process)).await;
+    let _ = first(follow_file, process.live(Life(&process))).await;
 }
 
 /// Declares the servers in the file. Returns this server's own line.
@@ -51,20 +53,37 @@ fn read_file(process: &Process) -> Option<Declared> {
     joiner.visit_handler().declaration().named(joiner.visit_handler().name()).cloned()
 }
 
-async fn run_members(process: &Process) {
-    loop {
-        let (start, received) = match process.holds_data() {
-            true => (restart(process), None),
-            false => wait(process).await,
+struct Life<'a>(&'a Process);
+
+impl life_cycle::Server for Life<'_> {
+    type Error = io::Error;
+
+    fn look(&mut self) -> io::Result<Found> {
+        Ok(match self.0.look() {
+            Some(_) if self.0.holds_data() => Found::Member,
+            Some(_) => Found::Leftovers,
+            None => Found::Nothing,
+        })
+    }
+
+    fn holds_data(&mut self) -> io::Result<bool> {
+        Ok(self.0.holds_data())
+    }
+
+    fn if_removed(&mut self) -> IfRemoved {
+        if read_file(self.0).is_some() { IfRemoved::Rejoin } else { IfRemoved::Exit }
+    }
+
+    async fn run(&mut self, phase: Phase) -> io::Result<Ending> {
+        let process = self.0;
+        let (start, received) = match phase {
+            Phase::Blocked(blocker) => return Ok(process.wait_out(&blocker).await),
+            Phase::Member => (restart(process), None),
+            Phase::Newcomer => wait(process).await,
         };
         let cause = run_member(process, start, received).await;
         process.close(&cause);
-
-        let is_declared = read_file(process).is_some();
-        let if_removed = if is_declared { IfRemoved::Rejoin } else { IfRemoved::Exit };
-        if !process.after_stop(&cause, if_removed).await {
-            return;
-        }
+        Ok(Ending::Member(cause))
     }
 }
 
@@ -72,14 +91,8 @@ async fn run_members(process: &Process) {
 /// admission, unless it bootstraps the cluster.
 async fn wait(process: &Process) -> (Start, Option<MemberList>) {
     let Process { world, machine, joiner, .. } = process;
-    process.vacate();
-    let local_data = || LocalData {
-        source: Source::Empty,
-        is_reading: false,
-        has_old_data: world.at(*machine, |server| server.volume.has_former),
-        never_starts_empty: process.never_starts_empty(),
-    };
-    match joiner.wait(local_data).await.expect("the simulator has random numbers") {
+    process.look();
+    match joiner.wait(|| process.local_data()).await.expect("the simulator has random numbers") {
         Arrival::Admitted(admission) => {
             let start = Start::admitted(&admission.members).expect("the list has its member");
             process.create(Data::new(admission.members.clone(), None));
@@ -87,6 +100,7 @@ async fn wait(process: &Process) -> (Start, Option<MemberList>) {
         }
         Arrival::Bootstrap(census) => {
             world.checks.bootstraps(world, *machine, &census);
+            joiner.visit_handler().set_began_empty();
             let own = MemberInfo {
                 id: NodeId(random()),
                 is_voter: true,

@@ -1,11 +1,13 @@
-//! The life of `jangada zookeeper`, as in its modules `server` and `member::tasks`.
+//! What `jangada zookeeper` does in its life cycle, as in its modules `server` and `member::tasks`.
 
 use std::cell::RefCell;
+use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join;
-use jangada_ops::joining::{Arrival, ExitCause, IfRemoved, LocalData, Source};
+use jangada_ops::joining::{Arrival, ExitCause, IfRemoved};
+use jangada_ops::life_cycle::{self, Ending, Found, Phase};
 use jangada_sim::runtime::SimClock;
 use jangada_sim::runtime::executor::{Spawner, first, sleep};
 use jangada_sim::runtime::network::Listener;
@@ -35,7 +37,7 @@ pub(crate) fn lines_of(list: &List) -> String {
     list.iter().map(|(name, machine)| format!("server.{name}=m{machine}:2888:3888\n")).collect()
 }
 
-fn ensemble_of(File { list, version }: &File) -> Ensemble {
+fn ensemble_of(File { list, version, .. }: &File) -> Ensemble {
     format!("{}version={version:x}", lines_of(list)).parse().expect("the lines are valid")
 }
 
@@ -48,22 +50,40 @@ pub(crate) fn file_of(ensemble: &Ensemble) -> File {
     };
     let version = text.split_once("version=").map(|(_, digits)| u64::from_str_radix(digits, 16));
     let version = version.map_or(0, |version| version.expect("it is hexadecimal"));
-    File { list: text.lines().filter_map(server).collect(), version }
+    File { list: text.lines().filter_map(server).collect(), version, joins: false }
 }
 
 /// Runs a server until it exits.
 pub(crate) async fn run(world: &Rc<World>, spawner: Spawner) {
     let server = ZooKeeper::new(world, spawner);
-    loop {
-        let file = server.listed();
-        if server.process.data().is_none() {
-            server.wait(&file).await;
+    let _ = server.process.live(&server).await;
+}
+
+impl life_cycle::Server for &ZooKeeper {
+    type Error = io::Error;
+
+    fn look(&mut self) -> io::Result<Found> {
+        Ok(if self.process.look().is_some() { Found::Member } else { Found::Nothing })
+    }
+
+    fn holds_data(&mut self) -> io::Result<bool> {
+        Ok(self.process.holds_data())
+    }
+
+    fn if_removed(&mut self) -> IfRemoved {
+        IfRemoved::Rejoin
+    }
+
+    async fn run(&mut self, phase: Phase) -> io::Result<Ending> {
+        let file = self.listed();
+        match phase {
+            Phase::Blocked(blocker) => return Ok(self.process.wait_out(&blocker).await),
+            Phase::Newcomer => self.wait(&file).await,
+            Phase::Member => {}
         }
-        let cause = server.run_member(&file).await;
-        server.process.close(&cause);
-        if !server.process.after_stop(&cause, IfRemoved::Rejoin).await {
-            return;
-        }
+        let cause = self.run_member(&file).await;
+        self.process.close(&cause);
+        Ok(Ending::Member(cause))
     }
 }
 
@@ -86,14 +106,8 @@ impl ZooKeeper {
     /// Waits as a newcomer, and creates the files of its member.
     async fn wait(&self, file: &Ensemble) {
         let Process { world, machine, joiner, .. } = &self.process;
-        let local_data = || LocalData {
-            source: Source::Empty,
-            is_reading: false,
-            has_old_data: world.at(*machine, |server| server.volume.has_former),
-            never_starts_empty: self.process.never_starts_empty(),
-        };
         self.servers.declare(file);
-        let admission = match joiner.wait(local_data).await {
+        let admission = match joiner.wait(|| self.process.local_data()).await {
             Ok(Arrival::Admitted(admission)) => Ok(admission),
             Ok(Arrival::Bootstrap(census)) => {
                 world.checks.bootstraps(world, *machine, &census);
@@ -128,6 +142,9 @@ impl ZooKeeper {
             Ok(opened) => opened,
             Err(error) => return error.into(),
         };
+        if terms.is_initial_member {
+            process.joiner.visit_handler().set_began_empty();
+        }
         let member = &opened.member.clone();
         let serving = async {
             open_tree(member, &terms).await;

@@ -1,5 +1,6 @@
-//! ZooKeeper's folders on one server. Each change is kept for the checks, because ZooKeeper could
-//! be started after any of them.
+//! Folders in memory: ZooKeeper's on one server, or a server's own data directory. The process may
+//! crash before each change. Each change is kept for the checks, because ZooKeeper could be started
+//! after any of them.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -7,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Buf, Bytes};
+use jangada_ops::life_cycle::{Content, FileKind, FileSystem};
 use jangada_sim::Fault;
 use jangada_sim::runtime::executor::{inject, one_in};
-use jangada_zookeeper::moving::{Content, FileKind, FileSystem, Files, Trust};
+use jangada_zookeeper::moving::{Files, Trust};
 use tokio::sync::Notify;
 
 /// The `dataDir`, and the `dataLogDir` of the servers that have one.
@@ -85,6 +87,20 @@ impl Folders {
         }
     }
 
+    /// Adds a file and its folders, as a part of the server that does not use the file system.
+    pub(crate) fn insert(&self, path: &Path, content: Bytes) {
+        let entries = &mut self.disk().entries;
+        entries.extend(path.ancestors().skip(1).map(|folder| (folder.to_owned(), None)));
+        entries.insert(path.to_owned(), Some(content));
+    }
+
+    /// Lets the next process change the files, which nobody watches.
+    pub(crate) fn restart(&self) {
+        let mut disk = self.disk();
+        disk.has_crashed = false;
+        disk.changes.clear();
+    }
+
     fn disk(&self) -> MutexGuard<'_, Disk> {
         self.disk.lock().expect("a panic ends the run")
     }
@@ -143,6 +159,31 @@ impl FileSystem for Folders {
 
     fn create_folder(&self, path: &Path) -> io::Result<()> {
         self.add(path, None)
+    }
+
+    fn create_private_folder(&self, path: &Path) -> io::Result<()> {
+        if self.exists(path)? {
+            return Ok(());
+        }
+        path.parent().map_or(Ok(()), |parent| self.create_private_folder(parent))?;
+        self.create_folder(path)
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let content = self.disk().entries.get(from).cloned().flatten();
+        self.add(to, Some(content.ok_or(io::ErrorKind::NotFound)?))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        assert!(self.exists(from)?, "{} is missing", from.display());
+        assert!(self.kind(to)? != FileKind::Folder, "{} is in the way", to.display());
+        self.change(|entries| {
+            let moved: Entries = entries.extract_if(.., |path, _| path.starts_with(from)).collect();
+            for (path, content) in moved {
+                let rest = path.strip_prefix(from).expect("it was chosen by that");
+                entries.insert(to.components().chain(rest.components()).collect(), content);
+            }
+        })
     }
 
     fn exchange(&self, one: &Path, other: &Path) -> io::Result<()> {

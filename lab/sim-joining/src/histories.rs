@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use jangada::Index;
 use jangada_ops::joining::holds_data;
-use jangada_sim::runtime::executor::{Machine, sleep, timeout};
+use jangada_sim::runtime::executor::{Machine, Scope, sleep, timeout};
 use jangada_sim::{Failure, Held, Plan};
 
+use crate::listed::CLUSTER;
+use crate::losses;
 use crate::member::DISK_WORKS;
 use crate::report::run_with;
-use crate::world::{Kind, List, World};
+use crate::volume::Volume;
+use crate::world::{Data, File, Kind, List, World};
 
 /// The server that is replaced, and the one that takes its place. Each is named after its machine.
 const OLD: Machine = 1;
@@ -35,6 +38,7 @@ pub fn power_loss_after_admission(plan: &Plan) -> Result<Held, Box<Failure>> {
     run_with(plan, Kind::Declared, async |world: Rc<World>| {
         world.set_calm(true);
         declare(&world, OLD, OLD);
+        timeout(PATIENCE, world.init(OLD)).await;
         wait_until(&world, "the cluster is bootstrapped", POLL, || is_only_voter(&world, OLD))
             .await;
 
@@ -75,6 +79,10 @@ pub fn initial_member_is_lost(plan: &Plan, has_entries: bool) -> Result<Held, Bo
             let last = world.member_on(machine).map(|member| member.handle().status().last);
             last >= Some(Index(has_entries.into()))
         };
+        // The command runs until the cluster serves, and so outlasts the loss.
+        let init = Scope::on(0);
+        let ordered = Rc::clone(&world);
+        init.spawn(async move { ordered.init(3).await });
         wait_until(&world, "a learner joins", LOG_POLL, || has_joined(2) || has_joined(3)).await;
 
         world.checks.may_wait.set(true);
@@ -88,6 +96,34 @@ pub fn initial_member_is_lost(plan: &Plan, has_entries: bool) -> Result<Held, Bo
         };
         let has_settled = || list.values().all(has_three_voters);
         wait_until(&world, "the servers bootstrap again", POLL, has_settled).await;
+    })
+}
+
+/// An image is taken of a running follower. The other follower works beside it for ten seconds, and
+/// then misses some writes. The leader goes down, and the two followers start: one on the image.
+///
+/// # Errors
+/// The two elect a leader that lacks those writes, or another invariant is broken.
+pub fn image_of_a_running_member(plan: &Plan) -> Result<Held, Box<Failure>> {
+    run_with(plan, Kind::Listed, async |world: Rc<World>| {
+        world.set_calm(true);
+        (1..=3).for_each(|machine| losses::start(&world, machine, File::of(losses::list_of(3))));
+        losses::settle(&world, 3).await;
+        let leads = |at: &Machine| world.member_on(*at).is_some_and(|it| it.leads_in().is_some());
+        let (leader, followers): (Vec<_>, Vec<_>) = (1..=3).partition(leads);
+        let (leader, copied, witness) = (leader[0], followers[0], followers[1]);
+
+        let image = world.at(copied, |server| server.volume.data.as_ref().map(Data::image));
+        sleep(Duration::from_secs(10)).await;
+        world.kill(witness, 4_000_000);
+        let known = world.checks.writes_of(CLUSTER);
+        let has_more = || world.checks.writes_of(CLUSTER) > known + 2;
+        wait_until(&world, "two members take writes", LOG_POLL, has_more).await;
+
+        world.lose_power(leader, 20_000_000);
+        losses::exchange(&world, copied, Volume::of(image, world.log_place), 0);
+        sleep(Duration::from_secs(20)).await;
+        losses::settle(&world, 3).await;
     })
 }
 
@@ -108,7 +144,7 @@ fn is_only_voter(world: &World, machine: Machine) -> bool {
 }
 
 /// Fails the run with the name `invariant` unless `holds` becomes true in time.
-async fn wait_until(
+pub(crate) async fn wait_until(
     world: &World,
     invariant: &'static str,
     poll: Duration,

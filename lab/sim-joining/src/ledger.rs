@@ -140,7 +140,7 @@ impl<M: StateMachine> Application for LedgerApplication<M> {
             client_urls: serves.then(String::new).into_iter().collect(),
         };
         match self.kind {
-            Kind::Declared => {
+            Kind::Declared | Kind::Listed => {
                 let all = self.ledger.state().published.clone();
                 all.into_iter().map(|(id, (_, serves))| published(id, serves)).collect()
             }
@@ -152,7 +152,7 @@ impl<M: StateMachine> Application for LedgerApplication<M> {
 
     fn name_of(&self, member: u64) -> String {
         match self.kind {
-            Kind::Declared => {
+            Kind::Declared | Kind::Listed => {
                 self.ledger.state().published.get(&member).cloned().unwrap_or_default().0
             }
             Kind::Ensemble | Kind::Move => self.kind.name(server_of(NodeId(member)).into()),

@@ -1,4 +1,4 @@
-//! The worlds `joining`, `ensemble` and `move`: one cluster, whatever the operator does.
+//! The worlds `joining`, `first-start`, `ensemble` and `move`: one cluster, whatever happens.
 //!
 //! Each server runs the shipped host, log, peer table, handshake and joining. `joining` has the
 //! policy and the reconciler of `jangada server`, and `ensemble` those of `jangada zookeeper`.
@@ -10,8 +10,9 @@
 //! | `ledger` | the state machine: a list of writes |
 //! | `world` | the machines with their files and volumes, and the faults |
 //! | `process` | what both kinds of server do with a member |
-//! | `declared`, `ensemble` | the life of each kind of server |
-//! | `operator` | the operator's steps and mistakes |
+//! | `volume` | a server's data directory, whose files the shipped life cycle moves |
+//! | `declared`, `listed`, `ensemble` | what each kind of server does in that life cycle |
+//! | `operator`, `losses` | the operator's steps and mistakes; `losses` for `listed` |
 //! | `checks` | what must hold, and the mistakes that excuse a loss |
 //! | `folders`, `seat` | ZooKeeper's files in memory, and the other state of `move` |
 //! | `moving` | the servers, the operator and the checks of `move` |
@@ -26,12 +27,15 @@ mod declared;
 mod ensemble;
 mod folders;
 mod ledger;
+mod listed;
+mod losses;
 mod member;
 mod moving;
 mod operator;
 mod process;
 mod report;
 mod seat;
+mod volume;
 mod watch;
 mod world;
 
@@ -43,6 +47,10 @@ use crate::world::Kind;
 /// The scenario `joining`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct JoiningScenario;
+
+/// The scenario `first-start`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FirstStartScenario;
 
 /// The scenario `ensemble`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -63,6 +71,20 @@ impl Scenario for JoiningScenario {
 
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
         report::run(plan, Kind::Declared)
+    }
+}
+
+impl Scenario for FirstStartScenario {
+    fn name(&self) -> &'static str {
+        "first-start"
+    }
+
+    fn about(&self) -> &'static str {
+        "servers with etcd's flags that lose any set of volumes; runs twelve times as long"
+    }
+
+    fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
+        report::run(plan, Kind::Listed)
     }
 }
 

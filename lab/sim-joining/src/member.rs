@@ -15,7 +15,7 @@ use jangada::host::{Host, HostEvent, HostIo, Mailbox, Readiness, StartedHost};
 use jangada::identity::{Boots, Moves, StateRecord};
 use jangada::raw::{
     Handle, InitialClusterState, NodeError, Options, StartError, StateMachine, StepResult,
-    StopReason, Versions,
+    StopReason, Versions, Witnesses,
 };
 use jangada_net::visit::Visits;
 use jangada_net::{PeerMessage, Route, SendError};
@@ -54,6 +54,7 @@ pub(crate) struct Settings {
     pub(crate) advertised: Vec<String>,
     pub(crate) options: Options,
     pub(crate) peers: PeerSettings,
+    pub(crate) witnesses: Option<Witnesses>,
     /// `None` for a member that opens no port.
     pub(crate) visits: Option<Visits>,
 }
@@ -161,6 +162,7 @@ fn process_settings(settings: &Settings, level: u16) -> runtime::Settings {
     runtime::Settings {
         identity: Identity { cluster, member, incarnation: random(), group: 0 },
         first,
+        witnesses: settings.witnesses,
         addresses: settings.advertised.clone(),
         forces_new_cluster: false,
         log: jangada_wal::Options {
@@ -290,7 +292,7 @@ impl HostIo for Io {
     }
 
     fn incarnation_mismatch(&mut self, peer: NodeId, _: u64, _: u64) {
-        panic!("member {peer} has a second log, although no ID is given twice");
+        tracing::warn!(%peer, "the peer has another log");
     }
 
     fn changed(&mut self, SoftState { term, role, leader }: SoftState) {

@@ -7,7 +7,7 @@ use jangada::raw::Status;
 use jangada_ops::Cluster;
 use jangada_ops::joining::EventKind;
 use jangada_sim::runtime::executor::{
-    Machine, between, now_us, one_in, pick, sleep, sleep_between, timeout,
+    Machine, between, first, now_us, one_in, pick, sleep, sleep_between, timeout,
 };
 use jangada_zookeeper::joining::HasEnsemble;
 
@@ -15,7 +15,8 @@ use crate::checks::Undetectable;
 use crate::ensemble::{file_of, lines_of};
 use crate::ledger::Command;
 use crate::process::{SimMember, propose};
-use crate::world::{Data, File, Kind, List, Name, Purpose, Volume, World, url_of};
+use crate::volume::Volume;
+use crate::world::{Data, File, Kind, List, Name, Purpose, World, url_of};
 
 /// The machines for production are numbered from 1 to this.
 const MACHINES: Machine = 12;
@@ -75,9 +76,23 @@ impl Operator {
     }
 
     async fn work(&mut self, until_us: u64) -> Result<(), Stuck> {
+        self.world.backups.set(one_in(2).then_some(false));
         self.start_new(&self.list.clone(), &List::new()).await;
-        self.settle().await?;
-        self.world.never_starts_empty.set(one_in(2));
+        let (world, list) = (Rc::clone(&self.world), self.list.clone());
+        let ordering = async {
+            if world.kind != Kind::Declared {
+                return std::future::pending().await;
+            }
+            // A server that restarts forgets the order, and may then refuse it. The operator sees
+            // that the cluster does not serve, and repeats the command.
+            loop {
+                world.init(pick(list.values().copied()).expect("there is a server")).await;
+                sleep(POLL).await;
+            }
+        };
+        first(ordering, self.settle()).await?;
+        self.world.back_up();
+        self.world.never_starts_empty.set(self.world.kind == Kind::Ensemble && one_in(2));
         while now_us() < until_us {
             self.take_images();
             match between((0, 12)) {
@@ -293,7 +308,7 @@ impl Operator {
     /// Gives a server this list. It may need a restart to read it.
     async fn edit(&self, machine: Machine, list: &List) {
         let listed = if self.is_standalone { List::new() } else { list.clone() };
-        self.world.at(machine, |server| server.file = File { list: listed, version: 0 });
+        self.world.at(machine, |server| server.file = File::of(listed));
         if self.world.kind == Kind::Ensemble || one_in(4) {
             self.world.kill(machine, between(COMMAND_US));
         }
@@ -418,14 +433,21 @@ impl Operator {
         }
         self.note("wipes", &servers);
         self.world.checks.may_wait.update(|may_wait| may_wait || may_lose_majority);
-        for (name, machine) in servers {
+        for (name, machine) in servers.clone() {
             self.replace_volume(machine, Volume::default(), between((0, 4_000_000)));
             // After a reconfig, the operator's own copy of the file is out of date.
             if self.world.has_reconfig && self.first_file.contains_key(&name) {
                 let list = self.first_file.clone();
-                self.world.at(machine, |server| server.file = File { list, version: 0 });
+                self.world.at(machine, |server| server.file = File::of(list));
             }
             sleep_between(COMMAND_US).await;
+        }
+
+        // An operator who sees empty servers may take that for a first start.
+        let machine = pick(servers.into_values()).expect("a server was wiped");
+        if self.world.kind == Kind::Declared && one_in(2) {
+            self.note("repeats init", machine);
+            first(self.world.init(machine), sleep_between(MISTAKE_US)).await;
         }
     }
 
@@ -487,7 +509,7 @@ impl Operator {
         checks.may_wait.set(2 * images.len() >= self.list.len());
         let down_us = between((3_000_000, 5_000_000));
         for (machine, image) in images {
-            self.replace_volume(machine, Volume { data: Some(image), has_former: false }, down_us);
+            self.replace_volume(machine, Volume::of(Some(image), self.world.log_place), down_us);
         }
         sleep_between((down_us + MISTAKE_US.0, down_us + MISTAKE_US.1)).await;
         self.settle().await?;
@@ -506,7 +528,7 @@ impl Operator {
             let data = self.world.at(*machine, |it| it.volume.data.as_ref().map(Data::image));
             self.world.at(machine + COPIES, |server| {
                 (server.name, server.purpose, server.is_enabled) = (*name, Purpose::Copy, true);
-                server.volume = Volume { data, has_former: false };
+                server.volume = Volume::of(data, self.world.log_place);
             });
             if one_in(4) {
                 self.world.kill(*machine, between(MISTAKE_US));
@@ -530,9 +552,13 @@ impl Operator {
         self.replace_volume(machine, Volume::default(), 0);
         self.world.at(machine, |server| {
             (server.name, server.purpose, server.is_enabled) = (name, Purpose::Stranger, true);
-            server.file = File { list: [(name, machine)].into(), version: 0 };
+            server.file = File::of([(name, machine)].into());
         });
-        sleep_between(MISTAKE_US).await;
+        let ordering = async {
+            self.world.init(machine).await;
+            std::future::pending().await
+        };
+        first(ordering, sleep_between(MISTAKE_US)).await;
         self.world.kill(machine, 0);
         self.world.at(machine, |server| server.purpose = Purpose::Production);
         self.list.insert(name, machine);

@@ -8,17 +8,20 @@ use jangada::identity::StateRecord;
 use jangada::raw::{Handle, NodeError};
 use jangada_net::TransportLimits;
 use jangada_net::handshake::NEWEST_VERSION;
+use jangada_ops::backup::BackupAnswer;
 use jangada_ops::joining::{
-    ExitCause, IfRemoved, Joiner, Journal, NextStep, Policy, Start, VisitHandler, holds_data,
+    ExitCause, Joiner, Journal, LocalData, Policy, Start, StopCause, VisitHandler, holds_data,
 };
+use jangada_ops::life_cycle::{self, Blocker, DataDirectory, Ending};
 use jangada_ops::{Application, LeaderCallRouter, LocalMember, Spawn, cluster_tasks};
 use jangada_sim::DiskHandle;
 use jangada_sim::runtime::executor::{
-    Machine, Scope, Spawner, first, now_us, random, sleep_between,
+    Machine, Scope, Spawner, between, first, now_us, one_in, random, sleep_between,
 };
 use jangada_sim::runtime::network::Listener;
 use jangada_sim::runtime::{PeerSettings, SimClock};
 
+use crate::folders::Folders;
 use crate::ledger::{Command, Ledger, LedgerApplication};
 use crate::member::{self, DISK_WORKS, Running, Settings};
 use crate::watch::{SimVisitTransport, host, visits_of};
@@ -27,6 +30,9 @@ use crate::world::{Data, Purpose, World, url_of};
 /// The pause between two writes of a server's client.
 pub(crate) const WRITE_US: (u64, u64) = (1_000, 600_000);
 
+/// For how long after its start a server may not reach its backups.
+const SHARE_SILENT_US: (u64, u64) = (0, 8_000_000);
+
 pub(crate) type SimMember = LocalMember<LedgerApplication, SimClock>;
 
 /// A server's process.
@@ -34,6 +40,9 @@ pub(crate) struct Process {
     pub(crate) world: Rc<World>,
     pub(crate) machine: Machine,
     pub(crate) joiner: Joiner<SimVisitTransport, SimClock>,
+    pub(crate) directory: DataDirectory<Folders>,
+    /// Until when the share with the backups does not answer.
+    share_returns_us: u64,
     spawner: Spawner,
 }
 
@@ -60,7 +69,72 @@ impl Process {
         world.at(machine, |server| server.handler = Some(Arc::clone(&handler)));
         let transport = SimVisitTransport { network: Rc::clone(&world.network), spawner };
         let joiner = Joiner::new(handler, transport, SimClock);
-        Process { world: Rc::clone(world), machine, joiner, spawner }
+        let directory = world.at(machine, |server| {
+            server.volume.files.restart();
+            server.volume.directory(world.log_place)
+        });
+        let share_returns_us = now_us() + if one_in(2) { 0 } else { between(SHARE_SILENT_US) };
+        Process { world: Rc::clone(world), machine, joiner, directory, share_returns_us, spawner }
+    }
+
+    /// Runs the shipped life cycle, until the server exits or the power fails within its directory.
+    pub(crate) async fn live<V: life_cycle::Server>(&self, mut server: V) -> Result<(), V::Error> {
+        let lived = Box::pin(life_cycle::live(&mut server, &self.joiner, &self.directory)).await;
+        lived.map(drop).inspect_err(|_| self.world.checks.count("crashes in the life cycle"))
+    }
+
+    /// Keeps the data and serves nobody.
+    pub(crate) async fn wait_out(&self, blocker: &Blocker) -> Ending {
+        self.joiner.wait_out(blocker, &self.directory).await;
+        Ending::Again
+    }
+
+    /// The member whose files are in their place. Checks what has become of one that has left it.
+    pub(crate) fn look(&self) -> Option<Data> {
+        let Process { world, machine, .. } = self;
+        let data = self.data()?;
+        let files_in = |name| world.at(*machine, |it| it.volume.files_in(name, world.log_place));
+        let in_place = files_in("member");
+        if in_place == [true; 3] {
+            return Some(data);
+        }
+
+        let seen =
+            || format!("m{machine} has {:?}", world.at(*machine, |it| it.volume.files.entries()));
+        world.checks.require(in_place == [false; 3], "a member's files move as a whole", seen);
+        if self.holds_data() && !world.at(*machine, |server| server.volume.is_disposable) {
+            let is_kept =
+                ["member.former", "member.handed-back"].map(files_in).contains(&[true; 3]);
+            world.checks.require(is_kept, "files with entries are set aside", seen);
+            world.checks.count("set aside");
+        }
+        world.checks.release(data.id());
+        world.at(*machine, |server| server.volume.data = None);
+        None
+    }
+
+    /// What the backup location shows this server.
+    pub(crate) fn backups(&self) -> BackupAnswer {
+        match self.world.backups.get() {
+            _ if self.is_stranger() => BackupAnswer::Empty,
+            Some(_) if now_us() < self.share_returns_us => BackupAnswer::Silent,
+            Some(true) => BackupAnswer::Found,
+            Some(false) | None => BackupAnswer::Empty,
+        }
+    }
+
+    /// What this server has although it has no log.
+    pub(crate) fn local_data(&self) -> LocalData {
+        LocalData {
+            has_old_data: self.directory.has_former(),
+            backups: self.backups(),
+            never_starts_empty: self.world.never_starts_empty.get() && !self.is_stranger(),
+            ..LocalData::default()
+        }
+    }
+
+    fn is_stranger(&self) -> bool {
+        self.world.at(self.machine, |server| server.purpose == Purpose::Stranger)
     }
 
     /// Answers visits until the result is dropped.
@@ -77,45 +151,12 @@ impl Process {
     /// Gives this server the files of a new member.
     pub(crate) fn create(&self, data: Data) {
         self.world.checks.admitted(&self.world, self.machine, &data);
-        self.world.at(self.machine, |server| server.volume.data = Some(data));
-    }
-
-    /// Whether this server must not begin an empty cluster.
-    pub(crate) fn never_starts_empty(&self) -> bool {
-        self.world.never_starts_empty.get()
-            && self.world.at(self.machine, |server| server.purpose != Purpose::Stranger)
-    }
-
-    /// Carries out what follows the end of a member. Returns false if the server exits.
-    pub(crate) async fn after_stop(&self, cause: &ExitCause, if_removed: IfRemoved) -> bool {
-        match self.joiner.after_stop(cause, if_removed) {
-            NextStep::StandBy(other_cluster) => self.joiner.stand_by(&other_cluster).await,
-            NextStep::Restart => {}
-            NextStep::Rejoin => self.vacate(),
-            NextStep::Discard => self.discard(),
-            NextStep::Exit => return false,
-        }
-        true
+        self.world.at(self.machine, |server| server.volume.create(data, self.world.log_place));
     }
 
     /// Whether this server has a log that holds data.
     pub(crate) fn holds_data(&self) -> bool {
         self.data().is_some_and(|data| holds_data(&data.disk.handle()).expect(DISK_WORKS))
-    }
-
-    /// Makes room for a new member. The old one's files are kept if they hold data.
-    pub(crate) fn vacate(&self) {
-        if self.holds_data() {
-            self.world.checks.count("set aside");
-            self.world.at(self.machine, |server| server.volume.has_former = true);
-        }
-        self.discard();
-    }
-
-    fn discard(&self) {
-        if let Some(data) = self.world.at(self.machine, |server| server.volume.data.take()) {
-            self.world.checks.release(data.id());
-        }
     }
 
     /// The settings of the member that has this `data`.
@@ -135,6 +176,7 @@ impl Process {
                 limits: TransportLimits::default(),
             },
             options: self.world.options,
+            witnesses: None,
             visits: Some(visits_of(&self.joiner)),
         }
     }
@@ -193,11 +235,13 @@ impl Process {
     /// Checks why a member has ended, and closes its files.
     pub(crate) fn close(&self, cause: &ExitCause) {
         self.world.checks.ended(&self.world, self.machine, cause);
-        self.close_files();
+        self.close_files(cause);
     }
 
-    pub(crate) fn close_files(&self) {
+    pub(crate) fn close_files(&self, cause: &ExitCause) {
         self.world.at(self.machine, |server| {
+            server.volume.is_disposable =
+                matches!(cause, ExitCause::Server(StopCause::Abandoned | StopCause::Unreached));
             server.volume.data.iter().for_each(|data| data.disk.kill_process());
             (server.member, server.seat.member, server.serves) = (None, None, false);
         });
@@ -207,6 +251,7 @@ impl Process {
     /// waiting.
     pub(crate) async fn serve<T>(&self, member: &SimMember) -> T {
         self.world.at(self.machine, |server| server.serves = true);
+        self.joiner.visit_handler().set_serving();
         loop {
             if self.world.at(self.machine, |server| server.purpose != Purpose::Copy)
                 && let Some(length) = propose(member, &Command::Write(random())).await

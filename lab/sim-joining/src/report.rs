@@ -9,7 +9,7 @@ use jangada_sim::{Failure, Held, Plan};
 
 use crate::operator::Operator;
 use crate::world::{Kind, Server, World};
-use crate::{declared, ensemble, moving};
+use crate::{declared, ensemble, listed, losses, moving};
 
 /// How many times longer than planned the operator works. Each step takes several seconds.
 const DURATION_TIMES: u64 = 12;
@@ -18,6 +18,7 @@ pub(crate) fn run(plan: &Plan, kind: Kind) -> Result<Held, Box<Failure>> {
     let (size, until_us) = (plan.members, DURATION_TIMES * plan.duration_us);
     run_with(plan, kind, async move |world| match kind {
         Kind::Declared | Kind::Ensemble => Operator::run(world, size, until_us).await,
+        Kind::Listed => losses::run(world, size, until_us).await,
         Kind::Move => moving::operator::run(world, size).await,
     })
 }
@@ -43,6 +44,7 @@ pub(crate) fn run_with(
 async fn live(world: &Rc<World>, spawner: Spawner) {
     match world.kind {
         Kind::Declared => declared::run(world, spawner).await,
+        Kind::Listed => listed::run(world, spawner).await,
         Kind::Ensemble => ensemble::run(world, spawner).await,
         Kind::Move => moving::server::run(world, spawner).await,
     }

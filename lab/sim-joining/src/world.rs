@@ -11,7 +11,7 @@ use jangada::NodeId;
 use jangada::raw::Options;
 use jangada_net::MemberList;
 use jangada_net::handshake::PeerKey;
-use jangada_ops::joining::VisitHandler;
+use jangada_ops::joining::{InitOrder, InitStage, VisitHandler};
 use jangada_sim::run::tasks::Judge;
 use jangada_sim::runtime::executor::{
     self, Machine, Scope, Spawner, between, inject, now_us, one_in, pick, sleep,
@@ -24,6 +24,7 @@ use crate::checks::Checks;
 use crate::operator::MACHINE_MAX;
 use crate::process::SimMember;
 use crate::seat::{Seat, Writes};
+use crate::volume::{LogPlace, Volume};
 
 /// The interval at which servers are started and checked.
 const TICK: Duration = Duration::from_millis(100);
@@ -39,6 +40,8 @@ const FAULT_US: [(u64, u64); 2] = [(100_000, 1_000_000), (1_000_000, 8_000_000)]
 pub(crate) enum Kind {
     /// `jangada server`, with `--initial-cluster-state auto`.
     Declared,
+    /// `jangada server`, whose flags list the initial members, with `new` or `existing`.
+    Listed,
     /// `jangada zookeeper`.
     Ensemble,
     /// `jangada zookeeper` on ZooKeeper's files.
@@ -59,8 +62,13 @@ pub(crate) struct World {
     pub(crate) has_reconfig: bool,
     /// Whether ZooKeeper's servers may write their own files.
     pub(crate) are_files_writable: bool,
-    /// Whether the operator has ruled out an empty cluster.
+    pub(crate) log_place: LogPlace,
+    /// Whether the operator has ruled out an empty ensemble (`db.autocreate=false`).
     pub(crate) never_starts_empty: Cell<bool>,
+    /// When the operator has last repeated an order of `jangada init`.
+    pub(crate) ordered_us: Cell<Option<u64>>,
+    /// Whether the servers have a backup location, and then whether that has a backup.
+    pub(crate) backups: Cell<Option<bool>>,
     pub(crate) network: Rc<Network>,
     pub(crate) checks: Checks,
     pub(crate) writes: Writes,
@@ -107,14 +115,8 @@ pub(crate) struct File {
     pub(crate) list: List,
     /// The version of ZooKeeper's dynamic file.
     pub(crate) version: u64,
-}
-
-/// A server's data directory.
-#[derive(Default)]
-pub(crate) struct Volume {
-    pub(crate) data: Option<Data>,
-    /// Whether the files of an earlier member are kept aside.
-    pub(crate) has_former: bool,
+    /// Whether a listed server is to join (`existing`).
+    pub(crate) joins: bool,
 }
 
 /// The files of a member. A clone shares the disk.
@@ -135,7 +137,7 @@ pub(crate) struct Data {
 impl Kind {
     pub(crate) fn name(self, name: Name) -> String {
         match self {
-            Kind::Declared => format!("s{name}"),
+            Kind::Declared | Kind::Listed => format!("s{name}"),
             Kind::Ensemble | Kind::Move => format!("server.{name}"),
         }
     }
@@ -149,6 +151,12 @@ pub(crate) fn url_of(machine: Machine) -> String {
 /// The machine of a URL such as `http://m3:2888`.
 pub(crate) fn machine_at(url: &str) -> Option<Machine> {
     url.strip_prefix("http://m")?.split(':').next()?.parse().ok()
+}
+
+impl File {
+    pub(crate) fn of(list: List) -> File {
+        File { list, ..File::default() }
+    }
 }
 
 impl Data {
@@ -176,12 +184,20 @@ impl World {
             ..Options::default()
         };
         let limits = plan.limits().limits;
+        let is_zookeeper = matches!(kind, Kind::Ensemble | Kind::Move);
         Rc::new(World {
             kind,
             options: Options { limits, ..options },
-            has_reconfig: kind != Kind::Declared && one_in(2),
+            has_reconfig: is_zookeeper && one_in(2),
             are_files_writable: !one_in(3),
+            log_place: if is_zookeeper || one_in(2) {
+                LogPlace::Inside
+            } else {
+                LogPlace::Separate
+            },
             never_starts_empty: Cell::new(false),
+            ordered_us: Cell::new(None),
+            backups: Cell::new(None),
             network: Network::new(Timing::PATIENT),
             checks: Checks::new(judge),
             writes: Writes::default(),
@@ -203,6 +219,29 @@ impl World {
     /// The member that runs on a machine.
     pub(crate) fn member_on(&self, machine: Machine) -> Option<SimMember> {
         self.at(machine, |server| Some(server.member.clone()?.0))
+    }
+
+    /// Repeats the order of `jangada init` to the server on a machine, until its cluster serves or
+    /// it refuses.
+    pub(crate) async fn init(&self, machine: Machine) {
+        let mut has_begun = false;
+        loop {
+            if let Some(handler) = self.at(machine, |server| server.handler.clone()) {
+                self.ordered_us.set(Some(now_us()));
+                match handler.receive_order(InitOrder::default()).stage {
+                    InitStage::Serving => return,
+                    InitStage::Refused if !has_begun => return self.checks.count("refused orders"),
+                    InitStage::Begun => has_begun = true,
+                    InitStage::Waiting | InitStage::Refused => {}
+                }
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    /// Takes a backup, if the servers have a location.
+    pub(crate) fn back_up(&self) {
+        self.backups.update(|backups| backups.map(|_| true));
     }
 
     /// Whether both machines work, and reach each other.

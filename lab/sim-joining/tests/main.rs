@@ -3,9 +3,12 @@
 use jangada_sim::run::sweep::Next;
 use jangada_sim::run::tasks::HAPPENED;
 use jangada_sim::{Plan, Scenario, Seed, SweepOptions, sweep};
-use jangada_sim_joining::{EnsembleScenario, JoiningScenario, MoveScenario, histories};
+use jangada_sim_joining::{
+    EnsembleScenario, FirstStartScenario, JoiningScenario, MoveScenario, histories,
+};
 
-const WORLDS: [&dyn Scenario; 3] = [&JoiningScenario, &EnsembleScenario, &MoveScenario];
+const WORLDS: [&dyn Scenario; 4] =
+    [&JoiningScenario, &FirstStartScenario, &EnsembleScenario, &MoveScenario];
 
 /// Checks that the first seeds hold, and that each of the `events` happens in them.
 fn holds(world: &'static dyn Scenario, seeds_max: u64, events: &[&'static str]) {
@@ -25,6 +28,21 @@ fn there_is_one_cluster_whatever_the_operator_does() {
         ["declares", "wipes", "returns images", "starts copies", "set aside", "last reads"];
     holds(&JoiningScenario, 12, &events);
     holds(&EnsembleScenario, 12, &events);
+}
+
+#[test]
+fn no_empty_cluster_begins_where_a_witness_knows_better() {
+    let events = ["loses volumes", "silences the dialers", "loses the first member out of reach"];
+    holds(&FirstStartScenario, 24, &events);
+}
+
+#[test]
+fn an_image_of_a_running_member_is_noticed() {
+    for seed in 0..3 {
+        let plan = Plan { seed: Seed::Number(seed), ..Plan::default() };
+        let run = histories::image_of_a_running_member(&plan);
+        run.unwrap_or_else(|failure| panic!("{seed}: {}", failure.reason));
+    }
 }
 
 #[test]

@@ -357,6 +357,7 @@ impl World {
         Settings {
             identity: Identity { cluster: CLUSTER, member: host.0, incarnation, group },
             first: self.first_configuration(host),
+            witnesses: Some(runtime::INITIAL_MEMBERS),
             addresses: vec![address_of(host)],
             forces_new_cluster: false,
             log: jangada_wal::Options {

@@ -54,6 +54,9 @@ class Files(unittest.TestCase):
         Path("panels.yaml").write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))
         sh("promtool check rules panels.yaml")
 
+    def test_a_render_gives_no_order_to_begin_a_cluster(self):
+        self.assertNotIn("kind: Job", sh(f"helm template {CHART}"))
+
     def test_values_that_cannot_work_are_refused_with_the_reason(self):
         sh(f"helm lint --strict {CHART}")
         for values, reason in [
@@ -145,7 +148,7 @@ class Release:
     def __init__(self, name, **values):
         self.name, self.values = name, values
         Path(f"{name}.json").write_text(json.dumps(values))
-        sh(f"helm install {name} {CHART} --values {name}.json")
+        sh(f"helm install {name} {CHART} --values {name}.json --wait --wait-for-jobs")
         self.jangada = "jangada --timeout 5s --endpoints "
         scheme = "http" if values.get("tls", {}).get("mode") == "none" else "https"
         domain = f"{name}-peers.default.svc.cluster.local"
@@ -247,6 +250,21 @@ class Chart(unittest.TestCase):
             self.assertEqual(len(release.keys("/consul/service/web/")), 1)
             self.assertIn("8500/TCP,8600/UDP,8600/TCP", sh("kubectl get service jangada-consul"))
 
+    def test_no_upgrade_or_rollback_begins_a_second_cluster(self):
+        with self.installed("jangada-once", tls={"mode": "none"}) as release:
+            release.settled(3)
+            release.lose_volumes(0, 1, 2)
+            logs = "kubectl logs jangada-once-0"
+            until(lambda: "run 'jangada init' once" in sh(logs))
+            release.upgrade("disruptionBudget.enabled=false")
+            until(lambda: "jangada-once-init" not in sh("kubectl get jobs,pods"))
+            sh("helm rollback jangada-once 1")
+            sh("kubectl wait job/jangada-once-init --for condition=Complete --timeout 300s")
+            self.assertNotIn("bootstrapping", sh(logs))
+
+            sh("kubectl exec jangada-once-0 -- jangada init --data-dir /var/lib/jangada/data")
+            release.settled(3)
+
     def test_the_cluster_heals_and_scales_under_load(self):
         url = f"{S3.URL}/jangada/"
         backup = {"url": url, "interval": "10s", "credentialsSecret": "s3", "keySecret": "key"}
@@ -264,6 +282,7 @@ class Chart(unittest.TestCase):
 
             step("a rolling restart")
             pods = "kubectl get pods --output jsonpath={.items[*].metadata.uid}"
+            pods += " --selector app.kubernetes.io/component=member"
             before, certificate = set(sh(pods).split()), release.secret("peer", "tls.crt")
             self.assertEqual(release.pods_with("--hold-cluster-version=true"), 0)
             release.upgrade("holdClusterVersion=true")
@@ -323,6 +342,12 @@ class Chart(unittest.TestCase):
                 until(lambda: put["header"]["revision"] <= backups(url)[-1]["last_revision"])
                 sh("kubectl delete pod " + " ".join(f"jangada-fleeting-{pod}" for pod in pods))
                 release.settled(3)
+            self.assertEqual(release.keys("kept/"), {"kept/1", "kept/012"})
+
+        # An install beside backups restores them, and its Job succeeds.
+        until(lambda: "jangada-fleeting" not in sh("kubectl get pods"))
+        with self.installed("jangada-fleeting", **values) as release:
+            release.settled(3)
             self.assertEqual(release.keys("kept/"), {"kept/1", "kept/012"})
 
     def check_metrics(self):

@@ -114,6 +114,11 @@ func (s *soak) startCluster(ctx context.Context) error {
 			return err
 		}
 	}
+	order := exec.CommandContext(ctx, *server, "init", "--endpoints="+s.members[0].clientURL,
+		"--cluster-secret-file="+secretFile())
+	if said, err := order.CombinedOutput(); err != nil {
+		return fmt.Errorf("jangada init: %w: %s", err, said)
+	}
 	return s.awaitHealth(ctx)
 }
 

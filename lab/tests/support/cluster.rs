@@ -110,7 +110,7 @@ impl Plan {
 
     pub(crate) async fn start(self) -> Cluster {
         let mut cluster = self.prepare();
-        cluster.start_all().await;
+        cluster.begin().await;
         cluster
     }
 }
@@ -264,6 +264,34 @@ impl Cluster {
         command.args(flags);
         let member = &mut self.members[member];
         member.process = Some(Process::start(&member.name, command, &member.log));
+    }
+
+    /// Makes the first start of all members.
+    pub(crate) async fn begin(&mut self) {
+        let members = 0..self.members.len();
+        members.clone().for_each(|member| self.start(member));
+        if self.is_joining() {
+            self.init().await;
+        }
+        for member in members {
+            self.ready(member).await;
+        }
+    }
+
+    /// Lets members that join automatically begin a cluster, unless they restore one.
+    pub(crate) async fn init(&self) {
+        let secret = format!("--cluster-secret-file={SECRET_FILE}");
+        let command = self.jangada(0, &["init", "--allow-existing", &secret]);
+        let mut init = Process::start("init", command, &self.home().join("init.log"));
+        assert!(init.ended().await.success());
+    }
+
+    /// A command of the command line that asks this member, in the cluster's folder.
+    pub(crate) fn jangada(&self, member: usize, words: &[&str]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
+        command.args(words).env("JANGADA_ENDPOINTS", &self.members[member].client_url);
+        command.current_dir(self.home());
+        command
     }
 
     pub(crate) async fn start_all(&mut self) {

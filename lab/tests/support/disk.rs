@@ -1,17 +1,17 @@
-//! A small file system in memory, to run a real process out of space.
+//! A small file system, to run a real process out of space.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A mounted tmpfs of a fixed size, which is unmounted on drop.
+/// A mounted file system of a fixed size, which is unmounted on drop.
 pub(crate) struct SmallDisk {
     folder: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts the file system; `None` where this process may not mount.
+    /// Mounts a tmpfs; `None` where this process may not mount.
     pub(crate) fn mount(folder: &Path, mebibytes: u32) -> Option<SmallDisk> {
         fs::create_dir_all(folder).expect("a folder can be made");
         let size = format!("size={mebibytes}m,mode=0700");
@@ -19,6 +19,17 @@ impl SmallDisk {
         mount.args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(folder);
         let mounted = rustix::process::geteuid().is_root()
             && mount.status().is_ok_and(|status| status.success());
+        mounted.then(|| SmallDisk { folder: folder.to_owned() })
+    }
+
+    /// Mounts a btrfs from an image beside `folder`; `None` where that is not possible.
+    pub(crate) fn mount_btrfs(folder: &Path, mebibytes: u64) -> Option<SmallDisk> {
+        fs::create_dir_all(folder).expect("a folder can be made");
+        let image = folder.with_extension("image");
+        File::create(&image).and_then(|file| file.set_len(mebibytes << 20)).expect("it is sparse");
+        let succeeds = |command: &mut Command| command.status().is_ok_and(|it| it.success());
+        let mounted = succeeds(Command::new("mkfs.btrfs").arg("--quiet").arg(&image))
+            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(folder));
         mounted.then(|| SmallDisk { folder: folder.to_owned() })
     }
 
@@ -33,10 +44,11 @@ impl SmallDisk {
     }
 
     pub(crate) fn fill(&self) {
-        let mut file = File::create(self.ballast()).expect("a file can be made");
-        let piece = [0; 64 << 10];
-        // The file takes as much of the last piece as fits.
-        while file.write_all(&piece).is_ok() {}
+        let file = File::options().create(true).append(true).open(self.ballast());
+        let mut file = file.expect("a file can be made");
+        for piece in [&[0; 64 << 10][..], &[0; 4 << 10]] {
+            while file.write_all(piece).is_ok() {}
+        }
     }
 
     pub(crate) fn free(&self) {

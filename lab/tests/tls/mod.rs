@@ -290,7 +290,22 @@ fn servers_do_not_join_automatically_on_the_word_of_certificates_that_clients_ha
 
         members.flag(0, "peer-cert-allowed-cn", "member");
         members.start(0);
-        members.process(0).logged("bootstrapping a new cluster").await;
+        members.process(0).logged("run 'jangada init' once").await;
+
+        // Only a certificate with that name may give the order.
+        let init = |name: &str| {
+            let own = ours.issue(name, &["127.0.0.1"]);
+            let access = Access { trusted: ours.file.clone(), own: Some(own.clone()) };
+            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));
+            command.args(["init", "--endpoints", &members.members[0].client]);
+            command.args(access.arguments()).arg("--peer-trusted-ca-file").arg(&ours.file);
+            command.arg("--peer-cert-file").arg(own.certificate);
+            command.arg("--peer-key-file").arg(own.key);
+            Process::start("init", command, &members.folder().join(format!("{name}.init")))
+        };
+        init("client").logged("Waiting: ").await;
+        assert!(!members.folder().join("m0/member").exists());
+        assert!(init("member").ended().await.success());
     });
 }
 

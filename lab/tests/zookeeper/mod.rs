@@ -97,10 +97,15 @@ async fn start_eagerly(server: &mut Server) {
 
 /// Once a server shows its mode, the ensemble must outlast the loss of any other.
 #[test]
-fn a_majority_bootstraps_and_late_or_wiped_servers_join_by_themselves() {
+fn a_majority_bootstraps_only_on_an_order_and_late_or_wiped_servers_join_by_themselves() {
     run(LIMIT, async {
         let mut ensemble = Ensemble::plan(3, 3, "");
-        ensemble.start_all([1, 2]).await;
+        ensemble.servers[1..].iter_mut().for_each(|server| server.spawn(&[]));
+        ensemble.servers[1].process().logged("server.1 may hold data").await;
+        let mut init = Command::new(BINARY);
+        init.args(["init", "--without=server.1", "--data-dir"]).arg(&ensemble.servers[1].data);
+        assert!(init.status().expect("the program runs").success());
+        ensemble.servers[2].mode().await;
         Client::connect(ensemble.servers[1].port)
             .await
             .create("/kept", "yes", PERSISTENT)
@@ -124,9 +129,7 @@ fn a_server_without_the_secret_is_not_admitted() {
         fs::write(&secret, "0123456789abcdef\n").expect("it is writable");
         let setting = format!("jangada.secretFile={}", secret.display());
         (0..2).for_each(|number| ensemble.configure(number, 3, &setting));
-        ensemble.start_all(0..2).await;
-
-        ensemble.servers[2].spawn(&[]);
+        ensemble.servers.iter_mut().for_each(|server| server.spawn(&[]));
         ensemble.servers[2].process().logged("another cluster secret").await;
         ensemble.servers[2].kill().await;
         ensemble.configure(2, 3, &setting);
@@ -285,7 +288,7 @@ fn a_standalone_server_grows_and_shrinks_with_its_files() {
         // The new servers come first, and are a majority. They must not begin without the data.
         (0..4).for_each(|number| ensemble.configure(number, 4, ""));
         ensemble.servers[1..].iter_mut().for_each(|server| server.spawn(&[]));
-        ensemble.servers[1].process().logged("server.1 serves clients").await;
+        ensemble.servers[1].process().logged("server.1 may hold data").await;
         ensemble.servers[0].kill().await;
         ensemble.start_all([0]).await;
         for server in &ensemble.servers[1..] {

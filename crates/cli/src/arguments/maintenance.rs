@@ -32,12 +32,21 @@ status, because a pipe cannot take back an incomplete snapshot.
 
 A URL that ends in / gets a new backup, whose name has the time. Credentials
 come from variables, such as AWS_ACCESS_KEY_ID and AWS_ENDPOINT. The snapshot
-passes through a file in TMPDIR.")]
+passes through a file in TMPDIR.
+
+With --keep, older snapshots of the same store in that directory are deleted
+afterwards. The server needs --external-backup-url or --backup-url for that.")]
     Save {
         /// The file or URL to write, or - for standard output
         file: PathBuf,
         #[command(flatten)]
         key: BackupKey,
+        /// Keep only so many of this store's saved snapshots in the directory
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+        keep: Option<u32>,
+        /// Also keep the last one of each day, for so many days
+        #[arg(long, value_name = "DAYS", default_value_t = 7, requires = "keep")]
+        keep_daily: u32,
     },
     /// List the backups in a directory, and what can be restored.
     #[command(after_help = "\

@@ -5,6 +5,7 @@ mod auth;
 mod cert;
 mod discovery;
 mod gateway;
+mod init;
 mod leases;
 mod maintenance;
 mod members;
@@ -31,6 +32,7 @@ pub(crate) use auth::{
 pub(crate) use cert::{Cert, CertCommand};
 pub(crate) use discovery::Discover;
 pub(crate) use gateway::{Gateway, GatewayStart};
+pub(crate) use init::Init;
 pub(crate) use leases::{Elect, Lease, LeaseCommand, Lock};
 pub(crate) use maintenance::{
     BackupKey, CheckCommand, CheckPerf, ClusterCheck, Completion, Defrag, Endpoint,
@@ -258,6 +260,8 @@ Through a link named zkServer.sh, the program takes the commands of that
 script: start, start-foreground, stop, restart, status and version."
     )]
     ZooKeeper(ZooKeeper),
+    /// Let servers without data begin an empty cluster, once.
+    Init(Init),
     /// Serve Consul's API on this host, and run its health checks.
     Agent(Agent),
     /// Run a durable cluster on this machine, to try things out.

@@ -19,16 +19,26 @@ impl Client {
     /// Sends a GET request to one member, and returns the body of a response with status 200 or
     /// 503. The request may take the command's whole time limit.
     pub(crate) async fn get(&self, endpoint: &str, path: &str) -> Result<String, String> {
+        match self.send(endpoint, Request::get(path), String::new()).await? {
+            // The body of a failed health check says which part has failed.
+            (StatusCode::OK | StatusCode::SERVICE_UNAVAILABLE, body) => Ok(body),
+            (status, _) => Err(format!("HTTP status {status}")),
+        }
+    }
+
+    /// Sends any request to one member, and returns the status and the body of its response.
+    pub(crate) async fn send(
+        &self,
+        endpoint: &str,
+        request: http::request::Builder,
+        body: String,
+    ) -> Result<(StatusCode, String), String> {
         let response = async {
             let (mut sender, host) = self.connect_http1(endpoint).await?;
-            let request = Request::get(path).header(header::HOST, host).body(String::new())?;
-            let response = sender.send_request(request).await?;
-            // The body of a failed health check says which part has failed.
-            if ![StatusCode::OK, StatusCode::SERVICE_UNAVAILABLE].contains(&response.status()) {
-                return Err(format!("HTTP status {}", response.status()).into());
-            }
-            let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await?;
-            Ok(String::from_utf8_lossy(&body.to_bytes()).into_owned())
+            let request = request.header(header::HOST, host).body(body)?;
+            let (head, body) = sender.send_request(request).await?.into_parts();
+            let body = Limited::new(body, BODY_BYTES_MAX).collect().await?;
+            Ok((head.status, String::from_utf8_lossy(&body.to_bytes()).into_owned()))
         };
         self.in_time(response).await
     }

@@ -8,6 +8,7 @@ pub(crate) mod check;
 pub(crate) mod completion;
 pub(crate) mod endpoint;
 pub(crate) mod gateway;
+pub(crate) mod init;
 pub(crate) mod kv;
 pub(crate) mod leader;
 pub(crate) mod lease;

@@ -30,6 +30,9 @@ const FIELDS: usize = 11;
 /// heartbeat interval, which is this long by default.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
 
+/// How `/readyz` begins on a server that runs no member, or whose member has no data yet.
+pub(super) const WAITING_PREFIX: &str = "this server ";
+
 pub(crate) fn run(options: &arguments::Client, status: &Status) -> Result<(), Failure> {
     let client = Client::new(options);
     let (rows, names) = Client::block_on(gather(&client, status.cluster))?;
@@ -226,10 +229,29 @@ async fn gather(client: &Client, cluster: bool) -> Result<(Vec<Answer>, Names), 
         let members = &listed.as_ref().map_err(|f| Failure::Failed(f.to_string()))?.members;
         endpoints = endpoint::client_urls(members)?;
     }
-    let answers = endpoints.iter().map(|endpoint| ask(client, endpoint));
+    let answers = endpoints.iter().map(|endpoint| ask_or_explain(client, endpoint));
     let answers = futures_util::future::join_all(answers).await;
     // Without names, the status is still worth printing.
     Ok((answers, Names::of(&listed.map(|listed| listed.members).unwrap_or_default())))
+}
+
+/// As [`ask`], but a server that waits is asked what for. It has no status: it refuses the call, or
+/// lets it wait for a leader.
+async fn ask_or_explain(client: &Client, endpoint: &str) -> Answer {
+    let explained = async {
+        let report = client.get(endpoint, "/readyz").await.ok()?;
+        let is_waiting = report.starts_with(WAITING_PREFIX);
+        is_waiting.then(|| (endpoint.to_owned(), Err(output::printable(report.trim()))))
+    };
+    let mut asked = std::pin::pin!(ask(client, endpoint));
+    match tokio::time::timeout(PROGRESS_PAUSE, &mut asked).await {
+        Ok(answer @ (_, Ok(_))) => answer,
+        Ok(failed) => explained.await.unwrap_or(failed),
+        Err(_) => tokio::select! {
+            answer = asked => answer,
+            Some(explained) = explained => explained,
+        },
+    }
 }
 
 pub(super) async fn ask(client: &Client, endpoint: &str) -> Answer {
@@ -250,6 +272,8 @@ const NO_ANSWER: &str = "no answer";
 fn state_of(problem: &str) -> &'static str {
     if problem == ApiError::Crashed.text() {
         "recovering"
+    } else if problem.starts_with(WAITING_PREFIX) {
+        "waiting"
     } else if problem.starts_with("etcdserver:") {
         "refused"
     } else {

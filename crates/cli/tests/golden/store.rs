@@ -83,6 +83,46 @@ fn a_full_backup_is_restored_with_its_incremental_backups() {
     check_files("backups", write, |directory| check_contents(&restore(directory, "./")));
 }
 
+/// The archive is of commit 128cb1f6, with the data of the tests above: its data directory, its
+/// directory of backups, a snapshot of its server, and a snapshot of a server that it has restored
+/// from those backups.
+#[test]
+fn data_with_log_format_2_migrates_through_a_snapshot() {
+    for snapshot in ["snapshot.db", "snapshot-of-backups.db"] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let archive =
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/log-format-2.tar.gz");
+        run(Command::new("tar").args(["-xmzf", archive]).current_dir(&directory));
+
+        let refusal = |line: &str| {
+            let output = program(line).current_dir(&directory).output().expect("the binary runs");
+            assert!(!output.status.success(), "{line}");
+            String::from_utf8_lossy(&output.stderr).into_owned()
+        };
+        let store = || std::fs::read(directory.path().join("old/member/snap/db")).expect("a file");
+        let before = store();
+        for line in [
+            "server --data-dir=old --listen-peer-urls=http://127.0.0.1:0 \
+             --listen-client-urls=http://127.0.0.1:0 --advertise-client-urls=http://127.0.0.1:0",
+            "snapshot restore backups/ --data-dir=data",
+        ] {
+            let said = refusal(line);
+            assert!(
+                said.contains("save a snapshot") && said.contains("--bump-revision=0"),
+                "{said}"
+            );
+        }
+        assert!(store() == before, "the old version must still find its files");
+
+        let server = restore(directory.path(), snapshot);
+        check_contents(&server);
+        // Incremental backups have the changes of keys, but no history.
+        if snapshot == "snapshot.db" {
+            check_history(&server);
+        }
+    }
+}
+
 #[test]
 fn a_new_command_has_a_new_version() {
     // The bytes that precede each kind of tag (`docs/internals/store-format.md`).

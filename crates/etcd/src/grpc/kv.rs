@@ -59,9 +59,6 @@ pub(crate) fn range<B: MemberApi>(
                 reading.await.map_err(|error| authorized.confirm(store, error.of_read()))?
             }
         };
-        if serializable {
-            after_local_read(context).await?;
-        }
         authorized.still_holds(store)?;
         context.metrics.store.ranges.increment();
         Ok(response)
@@ -379,7 +376,6 @@ async fn read_txn<B: MemberApi>(
             reading.await.map_err(|error| authorized.confirm(store, error))?
         }
     };
-    after_local_read(context).await?;
     authorized.still_holds(store)?;
     Ok(response)
 }
@@ -470,18 +466,6 @@ pub(crate) async fn before_read<B: MemberApi>(
         Startup::Crashed => Err(ApiError::Crashed),
         _ => Ok(()),
     }
-}
-
-/// A joining member answers serializable reads while its store is empty. If data has arrived during
-/// such a read, the member must catch up first, because it may not know yet that authentication is
-/// enabled.
-async fn after_local_read<B: MemberApi>(context: &Context<B>) -> Result<(), ApiError> {
-    let is_joining = context.api.status().startup == Startup::Joining;
-    // An empty store has revision 1.
-    if is_joining && context.api.store().read().revision() > 1 {
-        Box::pin(barrier(context)).await?;
-    }
-    Ok(())
 }
 
 /// Waits for a read index, after which a read of this member's store is linearizable.

@@ -385,16 +385,17 @@ pub(crate) async fn check_call<B: MemberApi>(
 
 /// Whether the call waits for a restarted member to catch up. [`CatchingUp`] gives the reasons.
 fn waits_for_leader(status: jangada_ops::Status, method: Method) -> Result<bool, ApiError> {
-    use CatchingUp::{AlwaysWaits, Inspects, Maintains, Reads, Serves, Waits};
+    use CatchingUp::{AlwaysWaits, Inspects, ListsMembers, Maintains, Reads, Serves, Waits};
     let rule = method.description().catching_up;
     Ok(match (status.startup, rule) {
         (Startup::CaughtUp, _) | (_, Serves) => false,
         (Startup::Complete, _) => rule == AlwaysWaits,
-        // An empty store has no data to protect.
-        (Startup::Joining, Reads) if status.applied_index == 0 => false,
-        (Startup::Joining, Reads | Inspects | Maintains) => true,
+        // Until it applies an entry, a member knows only the members in its own flags.
+        (Startup::Joining, ListsMembers) if status.applied_index == 0 => false,
+        // The store may be empty only because its volume is missing.
+        (Startup::Joining, Reads | ListsMembers | Inspects | Maintains) => true,
         (Startup::Crashed, Inspects) => return Err(ApiError::Crashed),
-        (Startup::Crashed, Reads | Maintains) => false,
+        (Startup::Crashed, Reads | ListsMembers | Maintains) => false,
         (Startup::Joining | Startup::Crashed, Waits | AlwaysWaits) => true,
     })
 }

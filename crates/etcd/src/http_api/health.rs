@@ -107,6 +107,14 @@ pub(super) async fn checks<B: MemberApi>(
     let path = uri.path();
     let only = path.trim_start_matches('/').strip_prefix(endpoint).unwrap_or_default();
     let only = only.trim_start_matches('/');
+    if endpoint == "readyz"
+        && only.is_empty()
+        && let Some(reason) = context.api.first_start_wait()
+    {
+        let report = format!("this server has no data, and waits: {reason}");
+        return text(StatusCode::SERVICE_UNAVAILABLE, &report);
+    }
+
     let mut report = String::new();
     let (mut found, mut failed) = (false, false);
     for (place, (kind, name)) in HEALTH_CHECKS.into_iter().enumerate() {

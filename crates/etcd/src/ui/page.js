@@ -666,8 +666,8 @@ function problemsOf(cluster) {
 const NOTICES = {
   sighting: ["bad", "Writes to the one are missing from the other. Do not empty any server yet."],
   majority_lost: ["bad", "Waiting does not help. Do not empty this server: it has the last copy."],
-  founding: ["warn", "If this is its first start, restart the servers with `--never-start-empty`. " +
-    "If not, stop them, and look for the missing volumes or for a backup."],
+  founding: ["warn", "Unless this is its first start, stop the servers, and look for the missing " +
+    "volumes or for a backup."],
   restore: ["warn", "Writes after that backup are gone. Restart the clients that cache keys."],
   force: ["warn", "The other members may have had newer writes. Remove `--force-new-cluster`."],
   replacement: ["warn", "The leader rebuilds it. Find out why it has lost its disk."],

@@ -17,7 +17,7 @@ use crate::handle::operation::WatchFuture;
 use crate::handle::{Handle, Proposed, block_on, lock};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::Membership;
-use crate::member::{ChangeError, Event, LeaderCallError, StopReason, TransferError};
+use crate::member::{ChangeError, Consent, Event, LeaderCallError, StopReason, TransferError};
 
 struct ResponseSlot<T> {
     answer: Option<T>,
@@ -212,6 +212,12 @@ impl<M: StateMachine> Handle<M> {
     /// begins a transfer. The member keeps serving until it is stopped.
     pub fn prepare_to_stop(&self) {
         self.shared().push(Event::LeaveLeadership);
+    }
+
+    /// Gives or withdraws the consent to a first start, for which a member waits if its
+    /// [`Witnesses`](crate::raw::Witnesses) say so.
+    pub fn set_consent(&self, consent: Option<Consent>) {
+        self.shared().push(Event::Consent(consent));
     }
 
     /// The membership as of the last applied entry.

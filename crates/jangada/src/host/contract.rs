@@ -144,6 +144,7 @@ impl HostEvent {
                 return push(HostEvent::Received { from, route, message });
             }
             TransportEvent::Started { peer, boot } => Event::PeerStarted { peer, boot },
+            TransportEvent::Claimed(claim) => Event::Claimed(claim),
             TransportEvent::Rejected { by, code } => match PeerRejection::of(code) {
                 Some(reason) => Event::Rejected { by, reason },
                 None => return,

@@ -14,7 +14,7 @@ use jangada_raft::{Configuration, Index, NodeId};
 use jangada_wal::FileDisk;
 
 use crate::log::store::LogStore;
-use crate::member::Options;
+use crate::member::{Options, Witnesses};
 
 /// Limits [`Config::event_threads`]: far more than one log and one set of connections can feed.
 const EVENT_THREADS_MAX: usize = 64;
@@ -66,6 +66,9 @@ pub struct Config {
     pub seeds: Vec<String>,
     /// How the member starts if it has no log yet.
     pub initial_cluster_state: InitialClusterState,
+    /// Whom an initial member asks before it begins an empty cluster. With `None` a majority of
+    /// them begins one, so the caller must have made sure that there is none.
+    pub witnesses: Option<Witnesses>,
     /// Makes this member the only voter, with the contents of its log, after a permanent quorum
     /// loss. The other members must never run again with their old data. Nothing changes for a
     /// member that is alone already.
@@ -169,6 +172,7 @@ impl Config {
                 .collect(),
             seeds: Vec::new(),
             initial_cluster_state: InitialClusterState::Bootstrap,
+            witnesses: Some(Witnesses::default()),
             force_new_cluster: false,
             force_command: None,
             known_applied: Index(0),
@@ -301,6 +305,13 @@ impl Config {
     pub(crate) fn own_addresses(&self) -> impl Iterator<Item = &String> {
         let own = self.members.iter().filter(|member| member.id == self.id);
         own.flat_map(|member| &member.addresses)
+    }
+
+    /// The witnesses that can answer. No cluster knows a port that the system has just chosen.
+    pub(crate) fn witnesses(&self) -> Option<Witnesses> {
+        let is_ephemeral = self.own_addresses().all(|address| host_port(address).ends_with(":0"));
+        let witnesses = self.witnesses?;
+        Some(if is_ephemeral { Witnesses { listen_us: 0, ..witnesses } } else { witnesses })
     }
 
     pub(crate) fn advertised_addresses(&self) -> Vec<String> {

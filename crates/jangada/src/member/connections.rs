@@ -148,6 +148,7 @@ impl<M: StateMachine> Member<M> {
         }
         self.connections.up(peer, self.now.monotonic_us);
         self.send_ping(peer, true);
+        self.send_running_count(peer);
         self.input(Input::PeerUp(peer));
         if self.leader() == Some(peer) {
             self.reads.ask_again();

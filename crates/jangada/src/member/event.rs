@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jangada_entry::{Entry, EntryBuilder};
-use jangada_net::handshake::{Boot, RefusalCode};
+use jangada_net::handshake::{Boot, Claim, RefusalCode};
 use jangada_net::{ConfigurationTag, LeaderCallRejection, PeerMessage, Proposal};
 use jangada_raft::{Configuration, Index, LogId, MemberChange, NodeId, SoftState, Term};
 use serde::{Deserialize, Serialize};
@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::group::GroupEvent;
 use super::stages::Observer;
 use super::{
-    ChangeError, LeaderCall, LeaderCallError, LeaderCaller, LogBatch, LogPurge, LogRead, LogReader,
-    LogWritten, ReadBatch, RecoveryReport, RepairCommand, RepairResult, SnapshotWork,
+    ChangeError, Consent, LeaderCall, LeaderCallError, LeaderCaller, LogBatch, LogPurge, LogRead,
+    LogReader, LogWritten, ReadBatch, RecoveryReport, RepairCommand, RepairResult, SnapshotWork,
     TransferError, ViewRequest,
 };
 use crate::machine::applied_state::Membership;
@@ -41,7 +41,11 @@ pub enum Event {
         /// The encoded [`Versions`] that the peer supports; 0 if it reported none.
         level: u16,
     },
-    /// A peer has dialled with a new boot ID or a higher boot count.
+    /// The transport has rejected a member that expects a peer at this member's address.
+    Claimed(Claim),
+    /// The server has given or withdrawn its consent to a first start.
+    Consent(Option<Consent>),
+    /// A peer has shown a new boot ID or a higher boot count.
     PeerStarted {
         /// The peer.
         peer: NodeId,

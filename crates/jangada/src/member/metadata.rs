@@ -50,8 +50,8 @@ pub struct MemberMetadata {
     pub quarantine: Option<Quarantine>,
     /// Whether the disk was recognised as an older image, and the member has not recovered yet.
     pub is_rolled_back: bool,
-    /// The highest boot count that the member has shown since its start, if it has raised the
-    /// count. The next start must exceed it.
+    /// The highest boot count that the member has reached while it ran, if it has raised the count.
+    /// The next start must exceed it.
     pub boots_min: u32,
     /// The newest start of each peer.
     pub peer_boots: BTreeMap<NodeId, Boot>,

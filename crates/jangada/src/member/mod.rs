@@ -24,6 +24,7 @@ mod connections;
 mod disk;
 pub(crate) mod entry_cache;
 mod event;
+mod first_start;
 pub(crate) mod group;
 mod hashes;
 mod hosted;
@@ -42,6 +43,7 @@ mod reads;
 mod received;
 mod recovery;
 mod requests;
+mod running_count;
 mod sending;
 mod snapshots;
 mod split;
@@ -63,6 +65,7 @@ pub use budgets::Budgets;
 pub use event::{
     Effect, Event, PeerRejection, Peers, ProposeError, RequestId, SpaceReport, StopReason,
 };
+pub use first_start::{Consent, FirstStartWait, Witnesses};
 pub use group::{
     AwaitedSplit, GroupChange, GroupEvent, GroupId, HOST_ID_MAX, Hosting, ParseGroupIdError, Place,
     SPLIT_COMMAND_BYTES_MAX, generation_of, host_of, member_id,
@@ -90,6 +93,7 @@ use applying::Applying;
 use availability::Availability;
 use connections::Connections;
 use disk::StallDetector;
+use first_start::FirstStart;
 use hashes::Hashes;
 use hosted::Hosted;
 use leader_calls::LeaderCalls;
@@ -103,6 +107,7 @@ use proposals::{Proposals, Submission, entry_builder};
 use reads::Reads;
 use received::Identities;
 use recovery::Recovery;
+use running_count::RunningCount;
 use sending::Replication;
 use snapshots::SnapshotTransfers;
 use stages::Observations;
@@ -145,6 +150,7 @@ pub struct Member<M: StateMachine> {
     /// Set while entries of the log are corrupted.
     repair: Option<LogRepair>,
     recovery: Recovery,
+    running_count: RunningCount,
     replication: Replication,
 
     // Clients
@@ -158,6 +164,8 @@ pub struct Member<M: StateMachine> {
 
     // Membership
     members: Members,
+    /// `None` if the member asks no witnesses.
+    first_start: Option<FirstStart>,
     identities: Identities,
     connections: Connections,
     pings: Pings,
@@ -193,11 +201,13 @@ impl<M: StateMachine> Member<M> {
         self.tick_time();
         self.tick_availability();
         self.tick_disk();
+        self.tick_first_start();
         self.tick_timers();
         self.tick_connections();
         self.tick_snapshots();
         self.tick_repair();
         self.tick_recovery();
+        self.tick_running_count();
         self.tick_proposals();
         if self.log.writes_at_once {
             self.write_log();
@@ -263,6 +273,7 @@ impl<M: StateMachine> Member<M> {
             self.repair.as_ref().and_then(LogRepair::next_us),
             self.replication.next_us(),
             self.pings.due_us,
+            self.first_start.as_ref().and_then(FirstStart::next_us),
             self.availability_due_us(),
             self.time.next_us(self.now),
             self.proposals.next_us(),
@@ -365,6 +376,8 @@ impl<M: StateMachine> Member<M> {
             }
             Event::PeerStarted { peer, boot } => self.peer_started(peer, boot),
             Event::Rejected { by, reason } => self.rejected(by, reason),
+            Event::Claimed(claim) => self.claimed(claim),
+            Event::Consent(consent) => self.consent_changed(consent),
             Event::ChangeMembers { request_id, change, tag } => {
                 self.admin_request(request_id, AdminRequest::ChangeMembers { change, tag });
             }
@@ -428,7 +441,7 @@ impl<M: StateMachine> Member<M> {
             peer_incarnations: self.identities.known.clone(),
             quarantine: self.hashes.quarantine(),
             is_rolled_back: self.recovery.is_rolled_back,
-            boots_min: self.recovery.boots_min,
+            boots_min: self.recovery.boots_min.max(self.running_count.queued),
             peer_boots: self.recovery.peer_boots.clone(),
         };
         self.log.writer.queue_metadata(metadata.encode());
@@ -443,9 +456,12 @@ impl<M: StateMachine> Member<M> {
     fn timer(&mut self, timer: Timer) {
         // A member that could not lead does not campaign.
         let campaigns = matches!(timer, Timer::Election | Timer::FastElectionTimeout);
-        if campaigns && (!self.may_lead() || self.skips_election()) {
-            self.timers.restart(Timer::Election, self.now);
-            return;
+        if campaigns {
+            if !self.may_lead() || self.objects_to_first_start() || self.skips_election() {
+                self.timers.restart(Timer::Election, self.now);
+                return;
+            }
+            self.begin_pre_vote_round();
         }
         if timer == Timer::Heartbeat {
             self.note_quorum_contact();

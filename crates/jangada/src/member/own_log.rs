@@ -90,6 +90,7 @@ impl<M: StateMachine> Member<M> {
                 "member invariant 1: a write has all of its entries"
             );
         }
+        self.pings.results.note_write();
         self.log.writer.queue(write);
     }
 
@@ -125,6 +126,7 @@ impl<M: StateMachine> Member<M> {
         // Later metadata gets its own batch, and its peers' messages wait for that one.
         if !self.log.writer.has_metadata() {
             self.advertise_boot_count();
+            self.announce_running_count();
             for (peer, messages) in std::mem::take(&mut self.identities.deferred) {
                 for message in messages {
                     self.received(peer, message);

@@ -21,7 +21,7 @@
 //! root member's [`PingResults`].
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use jangada_net::{PeerMessage, Pong, wire};
@@ -61,6 +61,8 @@ pub struct PingResults {
     results: Mutex<Results>,
     /// How often the root group's voters have changed. Leaders read it for each command.
     changes_of_root_voters: AtomicU64,
+    /// Whether any member has written entries or a vote since the boot count last rose.
+    has_written: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -123,6 +125,19 @@ impl PingResults {
         if before.voters != configuration.voters || before.outgoing != configuration.outgoing {
             self.changes_of_root_voters.fetch_add(1, Ordering::Release);
         }
+    }
+
+    /// Notes a write to the log. Several threads share the flag, so it is stored only if it
+    /// changes.
+    pub(super) fn note_write(&self) {
+        if !self.has_written.load(Ordering::Relaxed) {
+            self.has_written.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether there was a write since the last call.
+    pub(super) fn take_has_written(&self) -> bool {
+        self.has_written.swap(false, Ordering::Relaxed)
     }
 
     /// Counts the entries or proposals in a message from `host`, to whichever group it belongs.

@@ -151,7 +151,7 @@ impl<M: StateMachine> Member<M> {
                 self.begin_tenure(from);
                 self.input(Input::Receive { from, message });
             }
-            PeerMessage::Raft(message) => self.input(Input::Receive { from, message }),
+            PeerMessage::Raft(message) => self.raft_message_received(from, message),
             PeerMessage::Append { request, entries } => {
                 self.log.incoming = entries;
                 self.input(Input::Receive { from, message: Message::AppendRequest(request) });
@@ -200,6 +200,8 @@ impl<M: StateMachine> Member<M> {
             PeerMessage::LeaderCallResponse { number, outcome, .. } => {
                 self.leader_response_arrived(RequestId(number), outcome);
             }
+            // The transport has taken it, if it counts starts.
+            PeerMessage::BootCount(_) => {}
             // These are for the host. One without groups has nothing to answer.
             PeerMessage::Host(_) => {}
         }

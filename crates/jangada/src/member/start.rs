@@ -27,6 +27,7 @@ use super::proposals::Proposals;
 use super::reads::Reads;
 use super::received::Identities;
 use super::recovery::Recovery;
+use super::running_count::RunningCount;
 use super::sending::Replication;
 use super::snapshots::{SnapshotSaver, SnapshotTransfers};
 use super::stages::Observations;
@@ -256,6 +257,7 @@ impl<M: StateMachine> Member<M> {
             log: OwnLog::new(begins, last, start.hard_state, now),
             repair,
             recovery: Recovery::new(&metadata, start.recovering),
+            running_count: RunningCount::default(),
             replication: Replication::default(),
             proposals: Proposals::default(),
             reads: Reads::new(start.boot_id, &options),
@@ -265,6 +267,7 @@ impl<M: StateMachine> Member<M> {
             transfers: Transfers::default(),
             claims: Claims::default(),
             members: Members::new(applied),
+            first_start: None,
             identities: Identities::new(metadata.peer_incarnations),
             connections: Connections::default(),
             pings: Pings::of_root(now),

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use jangada_net::handshake::Claim;
 use jangada_raft::{Configuration, Index, LogId, NodeId, SoftState, Term};
 
 use super::time::is_stray;
-use super::{Member, PeerSnapshots};
+use super::{FirstStartWait, Member, PeerSnapshots};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
 use crate::machine::snapshot::SnapshotSupport;
@@ -107,6 +108,11 @@ pub struct Status {
     /// Whether the member may have lost entries or votes, to corruption or with an older image of
     /// its disk. It does not vote until it has recovered from a leader.
     pub is_recovering: bool,
+    /// What keeps this member from beginning a cluster; `None` once it has entries.
+    pub first_start: Option<FirstStartWait>,
+    /// A recent claim of another cluster to the address of this member, which has no peers or no
+    /// entries.
+    pub claim: Option<Claim>,
     /// Whether the log is short of space.
     pub log_full: bool,
     /// The age of the log's oldest incomplete write, in microseconds.
@@ -180,6 +186,8 @@ impl<M: StateMachine> Member<M> {
             snapshots_by_peer: self.snapshots.by_peer.clone(),
             needs_snapshot: self.needs_snapshot(),
             is_recovering: self.raft.recovering().is_some(),
+            first_start: self.first_start_wait(),
+            claim: self.claim(),
             log_full: self.disk.is_full(),
             log_stalled_us: self.disk.stalled_us(),
             quarantine: self.hashes.quarantine(),

@@ -171,7 +171,10 @@ pub(super) fn open_with_state<M: StateMachine>(
     let clock = Clock::start();
     let boots = count_boot(&config, &record, &clock, boots_min)?;
     let start = member_start::<M>(&config, &recovered, boot_id, time_ms, saved)?;
+    // Only the built-in transport compares boot counts.
+    let boot_count = boots.filter(|_| config.transport.is_none()).map_or(0, |boots| boots.count);
     let member = Member::with_state(clock.now(), start, machine, is_loaded)?;
+    let member = member.asking(config.witnesses()).counting_from(boot_count);
     if let Some(quarantine) = quarantine.filter(|_| member.quarantine().is_some()) {
         log_quarantine(quarantine);
     }
@@ -312,6 +315,13 @@ fn recover_wal(
     groups: Option<&GroupMachines>,
 ) -> Result<RecoveredLog, NodeError> {
     let (mut wal, mut recovered) = open_log(config, disk.clone(), record, applied_state)?;
+    if let Some(file_system) = disk.file_system_without_reserve() {
+        tracing::warn!(
+            file_system,
+            "the log has no reserve on this copy-on-write file system, so a full disk also stops \
+             deletions; keep space free for the log's directory, or move it to ext4 or XFS"
+        );
+    }
     // Opening has begun a segment, even if this start fails.
     wal.record_newest();
     let mut log = SharedLog::new(wal);

@@ -47,6 +47,8 @@ fn a_member_that_lags_or_has_lost_its_state_receives_a_stream() {
 fn check_snapshots<M: Summing>() {
     let cluster = Cluster::new();
     let mut nodes = cluster.start_all::<M>();
+    // The first start needs all members.
+    sum(&nodes[2]);
     for loses_state in [false, true] {
         drop(nodes.pop());
         let missed = session(&nodes[0]);

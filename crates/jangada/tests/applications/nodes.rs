@@ -383,7 +383,11 @@ fn a_leader_and_a_follower_remove_themselves_and_stop() {
 #[test]
 fn remove_member_refuses_to_leave_the_cluster_without_a_running_majority() {
     let cluster = Cluster::of(3);
-    // Member 3 is down.
+    let [first, second, third] = [1, 2, 3].map(|id| cluster.start(id));
+    assert_eq!(add(&first, 0), 0);
+    third.stop().wait().unwrap();
+    // Member 3 is down, and no longer counts as running once the others have restarted.
+    drop((first, second));
     let nodes = [1, 2].map(|id| cluster.start(id));
     let handle = nodes[0].handle();
     assert_eq!(handle.remove_member(NodeId(2)).wait(), Err(MemberError::NoQuorum));

@@ -97,6 +97,13 @@ impl Cluster {
         Node::start(self.config(id), Numbers::default()).wait().unwrap()
     }
 
+    /// Starts a member that may begin the cluster before all others run.
+    fn start_early(&self, id: u64) -> Node<Numbers> {
+        let mut config = self.config(id);
+        config.witnesses = None;
+        Node::start(config, Numbers::default()).wait().unwrap()
+    }
+
     fn start_all(&self) -> Vec<Node<Numbers>> {
         (1..=self.founders).map(|id| self.start(id)).collect()
     }
@@ -314,6 +321,8 @@ fn members_with_certificates_of_one_authority_replicate_and_reject_another() {
         let security = PeerSecurity::mutual(own, &ours.0.files.certificate).expect("valid files");
         let mut config = journals::config(NodeId(id), &members, folder.path());
         config.security = Some(Arc::new(security));
+        // The first two begin the cluster although they cannot hear the third.
+        config.witnesses = None;
         Node::start(config, Journal::default()).wait().unwrap()
     });
     propose(&nodes[0], b"secret");

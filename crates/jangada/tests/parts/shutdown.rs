@@ -36,6 +36,8 @@ fn stop_ahead_of_the_log(is_full: bool) -> u64 {
         let mut config = cluster.config(id);
         // An election would wait for the stalled log.
         config.options.election_timeout_us = 3_000_000;
+        // The first two begin the cluster, so that the third follows.
+        config.witnesses = None;
         Node::start(config, machine).wait().unwrap()
     };
     let others = [1, 2].map(|id| start(id, Durable::default()));

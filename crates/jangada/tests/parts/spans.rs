@@ -49,7 +49,7 @@ fn proposals_reads_and_snapshots_have_spans() {
     let subscriber = Registry::default().with(Recorder);
     tracing::subscriber::set_global_default(subscriber).expect("no other test sets one");
     let cluster = Cluster::of(3);
-    let mut nodes = vec![cluster.start(1), cluster.start(2)];
+    let mut nodes = vec![cluster.start_early(1), cluster.start_early(2)];
     let is_purged = |_: &Load| nodes.iter().all(|node| node.metrics().purged_index.0 > 0);
     Load::default().until("two members purge their logs", &nodes, is_purged);
     nodes.push(cluster.start(3));

@@ -11,7 +11,7 @@ use jangada_raft::{NodeId, Term};
 use super::envelope::{self, Body, Envelope, Hop, Progress};
 use super::{Arrival, Own, PeerTransport};
 use crate::ConnectionClass::{self, Control, Entries, Snapshots};
-use crate::handshake::RefusalCode;
+use crate::handshake::{Claim, RefusalCode};
 use crate::wire::{Frame, NEWEST_VERSION, OLDEST_VERSION};
 use crate::{DownReason, Peer, PeerMessage, PeerStats, Route, SendError, TransportEvent};
 
@@ -239,6 +239,12 @@ impl Links {
             Body::Refusal(code) if hop.to_link_id == link.id && !link.is_guest => {
                 link.stats.refusals += 1;
                 self.events.push(TransportEvent::Rejected { by: from, code });
+            }
+            // This member does not know the guest, which has met it with another log.
+            Body::Refusal(RefusalCode::Wiped) if hop.to_link_id == link.id => {
+                let cluster = self.own.cluster;
+                let claim = Claim { by: from, cluster, has_met: true, is_proven: false };
+                self.events.push(TransportEvent::Claimed(claim));
             }
             Body::Message(class, Frame { route, message, .. }) if link.is_current(hop) => {
                 let received = &mut link.received[class as usize];

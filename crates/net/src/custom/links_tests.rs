@@ -288,6 +288,6 @@ fn the_envelope_has_the_documented_layout() {
     let hop = Hop { version: 1, to: NodeId(3), link_id: 5, to_link_id: 6, number: 7 };
     let bytes = envelope::encode(&own, hop, &Body::Marker(2));
     assert_eq!(bytes[..4], crc32c::crc32c(&bytes[4..]).to_le_bytes());
-    assert_eq!(bytes[4..12], [1, 0, 1, 0, 9, 0, 4, 2]);
+    assert_eq!(bytes[4..12], [1, 0, 2, 0, 9, 0, 4, 2]);
     assert_eq!(bytes[12..], (1..=7u64).flat_map(u64::to_le_bytes).collect::<Vec<_>>());
 }

@@ -21,6 +21,10 @@
 //!                     6' -> 8'      it recovers, and is accepted
 //! ```
 //!
+//! A member also raises its count every few seconds while it writes, and tells the peers that hear
+//! it. So an image of a running member repeats a count too. Its handshakes keep the count of its
+//! start, or an image could overtake the count that a peer which is down remembers.
+//!
 //! `docs/adr/005-cloned-and-rolled-back-members.md` lists the copies that go unnoticed.
 
 use std::collections::VecDeque;

@@ -148,6 +148,17 @@ impl KnownPeer {
         if after == before { None } else { after }
     }
 
+    /// Records that a running process has raised its boot count. Returns its start, like
+    /// [`KnownPeer::hear`], if that process is the one that was heard last and the count is new.
+    pub fn raise_count(&mut self, boot: Boot) -> Option<Boot> {
+        let heard = self.boot()?;
+        if heard.boot_id != boot.boot_id || boot.count <= heard.count {
+            return None;
+        }
+        self.boots.hear(boot);
+        Some(boot)
+    }
+
     /// Whether another incarnation than this one is expected.
     fn is_other_incarnation(&self, incarnation: u64) -> bool {
         self.incarnation.is_some_and(|expected| expected != incarnation)

@@ -14,6 +14,7 @@
 //! 3. A member trusts nothing on a connection before the handshake has succeeded.
 
 mod boots;
+mod claim;
 mod known_peer;
 mod proof;
 mod record;
@@ -27,6 +28,7 @@ use crate::ConnectionClass;
 
 pub use crate::wire::{NEWEST_VERSION, OLDEST_VERSION};
 pub use boots::{Boot, DialStart};
+pub use claim::Claim;
 pub use known_peer::KnownPeer;
 pub(crate) use proof::Challenge;
 pub use proof::{Offer, PeerKey, PublicKey};

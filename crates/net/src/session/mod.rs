@@ -15,7 +15,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use jangada_raft::NodeId;
 
 use crate::handshake::{
-    Advertised, Challenge, Hello, Identity, Known, MAGIC, PeerIdentity, PeerKey, PublicKey,
+    Advertised, Challenge, Claim, Hello, Identity, Known, MAGIC, PeerIdentity, PeerKey, PublicKey,
     RecordError, Refusal, Reply, check_hello, check_welcome,
 };
 use crate::wire::{self, DecodeError, EncodeError, Frame};
@@ -245,6 +245,8 @@ pub enum HandshakeOutcome {
         refusal: Refusal,
         /// The bytes of the refusal.
         reply: Bytes,
+        /// What the member must learn from the hello nevertheless.
+        claim: Option<Claim>,
     },
     /// The dialer asks which member this is ([`Hello::is_probe_of`]). Send the reply and close.
     Probe {
@@ -378,7 +380,8 @@ impl Incoming {
             }
             Err(refusal) => {
                 let reply = disclosed.refuse(&refusal).encode();
-                HandshakeOutcome::Refused { from: hello.from, refusal, reply }
+                let claim = Claim::of(&self.identity, &hello, refusal.code);
+                HandshakeOutcome::Refused { from: hello.from, refusal, reply, claim }
             }
         };
         Ok(Some(checked))

@@ -52,7 +52,8 @@ impl SendQueue {
         self.bytes == 0
     }
 
-    /// Appends a message with its route, encoded in the negotiated version.
+    /// Appends a message with its route, encoded in the negotiated version. A message that this
+    /// version lacks is left out.
     ///
     /// # Errors
     /// The message was not queued.
@@ -62,6 +63,9 @@ impl SendQueue {
         route: Route,
         message: &PeerMessage,
     ) -> Result<(), PushError> {
+        if !wire::has_message(version, message) {
+            return Ok(());
+        }
         let size = wire::measure(message).map_err(PushError::Message)?;
         if self.bytes > 0 && self.bytes + size.total() > self.bytes_max {
             return Err(PushError::Full);

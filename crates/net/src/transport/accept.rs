@@ -12,10 +12,10 @@ use tokio::time::{sleep, timeout};
 use super::refusals::By;
 use super::state::Shared;
 use super::{TransportEvent, socket};
-use crate::handshake::{Advertised, PeerIdentity, Refusal, RefusalCode};
+use crate::handshake::{Advertised, Claim, PeerIdentity, Refusal, RefusalCode};
 use crate::session::{HandshakeOutcome, Incoming};
 use crate::wire::{DecodeError, Frame};
-use crate::{Duplex, PeerTable};
+use crate::{Duplex, PeerTable, Proven};
 
 /// How long the listener waits after an error, which is usually a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -52,9 +52,9 @@ async fn open(
         return shared.remove_pending(number);
     }
     match (secured, shared.security.clone()) {
-        (false, _) => serve(shared, Box::new(stream), address, number).await,
+        (false, _) => serve(shared, (Box::new(stream), false), address, number).await,
         (true, Some(security)) => {
-            let handshake = security.accept(stream, address);
+            let handshake = security.accept_with_proof(stream, address);
             match timeout(shared.limits.handshake_timeout, handshake).await {
                 Ok(Ok(stream)) => serve(shared, stream, address, number).await,
                 Ok(Err(error)) => {
@@ -78,12 +78,13 @@ fn insecure(shared: &Shared, address: SocketAddr, why: &str) {
 }
 
 /// Serves one incoming connection, from its hello to its end.
-async fn serve(shared: Rc<Shared>, mut stream: Box<dyn Duplex>, address: SocketAddr, number: u64) {
+async fn serve(shared: Rc<Shared>, accepted: Proven, address: SocketAddr, number: u64) {
+    let (mut stream, is_proven) = accepted;
     let mut session = Incoming::accept(shared.identity(), shared.group);
     if let Some(key) = &shared.key {
         session = session.proving(Arc::clone(key));
     }
-    let handshake = run_handshake(&shared, &mut stream, &mut session, address);
+    let handshake = run_handshake(&shared, &mut stream, &mut session, (address, is_proven));
     let (peer_identity, advertised) =
         match timeout(shared.limits.handshake_timeout, handshake).await {
             Ok(Some(peer_identity)) => peer_identity,
@@ -116,12 +117,12 @@ async fn serve(shared: Rc<Shared>, mut stream: Box<dyn Duplex>, address: SocketA
 }
 
 /// Reads the hello and responds to it. Returns the accepted dialer and its addresses, or `None`
-/// if the connection must be closed.
+/// if the connection must be closed. `is_proven` if the dialer at `address` has proven its host.
 async fn run_handshake(
     shared: &Rc<Shared>,
     stream: &mut impl Duplex,
     session: &mut Incoming,
-    address: SocketAddr,
+    (address, is_proven): (SocketAddr, bool),
 ) -> Option<(PeerIdentity, Advertised)> {
     let mut is_paced = shared.key.is_none();
     let checked = loop {
@@ -179,7 +180,10 @@ async fn run_handshake(
             send(stream, &reply).await.ok()?;
             Some((peer_identity, advertised))
         }
-        HandshakeOutcome::Refused { from, refusal, reply } => {
+        HandshakeOutcome::Refused { from, refusal, reply, claim } => {
+            if let Some(claim) = claim {
+                shared.emit(TransportEvent::Claimed(Claim { is_proven, ..claim }));
+            }
             if refusal.code == RefusalCode::UnknownMember {
                 shared.update(PeerTable::rejected_unknown);
             }
@@ -220,7 +224,9 @@ async fn read(
                 Ok(message) => {
                     messages += 1;
                     bytes += length as u64;
-                    shared.emit(TransportEvent::Received { from, route, message });
+                    if let Some(event) = shared.received(&peer_identity, route, message) {
+                        shared.emit(event);
+                    }
                 }
                 Err(error) => shared.count_dropped(from, route.group, error),
             }

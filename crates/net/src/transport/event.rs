@@ -2,7 +2,7 @@
 
 use jangada_raft::NodeId;
 
-use crate::handshake::{Advertised, Boot, RefusalCode};
+use crate::handshake::{Advertised, Boot, Claim, RefusalCode};
 use crate::wire::EncodeError;
 use crate::{ConnectionClass, PeerMessage, Route};
 
@@ -27,7 +27,9 @@ pub enum TransportEvent {
         /// The highest feature level that the peer's program supports; 0 if unknown.
         level: u16,
     },
-    /// A peer has dialled with a new boot ID or a higher boot count. Pass it to the next start
+    /// A member that is no peer expects one at this member's address.
+    Claimed(Claim),
+    /// A peer has shown a new boot ID or a higher boot count. Pass it to the next start
     /// ([`Transport::remember_boot`](crate::Transport::remember_boot)).
     Started {
         /// The peer.

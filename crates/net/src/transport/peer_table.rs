@@ -32,8 +32,8 @@ use crate::handshake::{
 };
 use crate::visit;
 use crate::{
-    ConnectionClass, DownReason, MemberInfo, MemberList, Peer, TransportConfig, TransportEvent,
-    host_port, is_secured,
+    ConnectionClass, DownReason, MemberInfo, MemberList, Peer, PeerMessage, Route, TransportConfig,
+    TransportEvent, host_port, is_secured,
 };
 
 /// The most guests, which are members that this one does not know yet. Each costs three
@@ -579,6 +579,23 @@ impl PeerTable {
             let started = TransportEvent::Started { peer: peer.member, boot };
             self.actions.push(PeerAction::Report(started));
         }
+    }
+
+    /// Takes a message of a dialer that is heard. Returns the event for the member, unless the
+    /// message is for this table.
+    pub fn received(
+        &mut self,
+        peer: &PeerIdentity,
+        route: Route,
+        message: PeerMessage,
+    ) -> Option<TransportEvent> {
+        let from = peer.member;
+        let PeerMessage::BootCount(count) = message else {
+            return Some(TransportEvent::Received { from, route, message });
+        };
+        let boot = Boot { count, boot_id: peer.boot_id };
+        let boot = self.peers.get_mut(&from)?.known.raise_count(boot)?;
+        Some(TransportEvent::Started { peer: from, boot })
     }
 
     /// The response to a member list request from a server with these addresses.

@@ -197,6 +197,16 @@ impl Shared {
         result
     }
 
+    /// See [`PeerTable::received`], which leaves no action to carry out.
+    pub(super) fn received(
+        &self,
+        peer: &PeerIdentity,
+        route: Route,
+        message: PeerMessage,
+    ) -> Option<TransportEvent> {
+        self.table.borrow_mut().received(peer, route, message)
+    }
+
     /// Carries out the table's actions. Events come last, because their handler may call the
     /// transport.
     pub(super) fn carry_out(&self) {

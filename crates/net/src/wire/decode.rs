@@ -234,6 +234,11 @@ fn decode_body(
                 padding_age_us: fields.u64()?,
             }));
         }
+        kind::BOOT_COUNT => {
+            let count = fields.u32()?;
+            fields.zero(4)?;
+            return Ok(PeerMessage::BootCount(count));
+        }
         kind::PADDING => {
             fields.zero(super::PADDING_BYTES)?;
             return Ok(PeerMessage::Padding);

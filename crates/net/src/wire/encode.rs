@@ -83,7 +83,7 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
         PeerMessage::ReadIndexRequest { .. } | PeerMessage::HashRequest { .. } => 8,
         PeerMessage::HashResponse { .. } | PeerMessage::HashDiffers { .. } => 16,
         PeerMessage::ReadIndexResponse { .. } | PeerMessage::LeadershipClaim { .. } => 24,
-        PeerMessage::ClaimDeclined { .. } => 8,
+        PeerMessage::ClaimDeclined { .. } | PeerMessage::BootCount(_) => 8,
         PeerMessage::Ping { .. } => 16,
         PeerMessage::Pong(_) => 32,
         PeerMessage::Padding => PADDING_BYTES,
@@ -168,6 +168,7 @@ pub fn encode_head(route: Route, message: &PeerMessage, size: Size, out: &mut By
             out.put_u64_le(pong.padding_age_us);
         }
         PeerMessage::Padding => out.put_bytes(0, PADDING_BYTES),
+        PeerMessage::BootCount(count) => out.put_u64_le(u64::from(*count)),
         PeerMessage::HashRequest { index } => out.put_u64_le(index.0),
         PeerMessage::HashResponse { index, hash } | PeerMessage::HashDiffers { index, hash } => {
             out.put_u64_le(index.0);
@@ -214,6 +215,7 @@ fn kind_of(message: &PeerMessage) -> u8 {
         PeerMessage::Ping { .. } => kind::PING,
         PeerMessage::Pong(_) => kind::PONG,
         PeerMessage::Padding => kind::PADDING,
+        PeerMessage::BootCount(_) => kind::BOOT_COUNT,
         PeerMessage::Snapshot(message) => snapshot::kind_of(message),
         PeerMessage::EntriesRequest { .. } => kind::ENTRIES_REQUEST,
         PeerMessage::EntriesResponse { .. } => kind::ENTRIES_RESPONSE,

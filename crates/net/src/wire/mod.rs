@@ -33,7 +33,7 @@ pub use leader_call::LEADER_CALL_BYTES_MAX;
 #[cfg(any(test, feature = "next-wire"))]
 pub use versions::NEXT_VERSION;
 pub use versions::{NEWEST_VERSION, OLDEST_VERSION, decode_as, encode_as};
-pub(crate) use versions::{put_in_version, take_from_version};
+pub(crate) use versions::{has_message, put_in_version, take_from_version};
 
 /// The size of a message's header in bytes.
 pub const HEADER_BYTES: usize = 32;
@@ -126,6 +126,7 @@ mod kind {
     pub(super) const PING: u8 = 41;
     pub(super) const PONG: u8 = 42;
     pub(super) const PADDING: u8 = 43;
+    pub(super) const BOOT_COUNT: u8 = 44;
 }
 
 /// The payloads of a message, in the order in which they follow the fixed part.

@@ -1,8 +1,9 @@
 //! Converts messages between protocol versions.
 //!
-//! There is only one version so far. To test the conversion, the feature `next-wire` adds an
-//! incompatible one: type numbers are 64 higher, and the bytes of the group are reversed. It is
-//! used only if the [`Identity`](crate::handshake::Identity) supports it.
+//! Version 2 differs from version 1 only by one further message. To test the conversion, the
+//! feature `next-wire` adds an incompatible version: type numbers are 64 higher, and the bytes of
+//! the group are reversed. It is used only if the [`Identity`](crate::handshake::Identity) supports
+//! it.
 
 use bytes::{Bytes, BytesMut};
 
@@ -13,7 +14,7 @@ use crate::{PeerMessage, Route};
 pub const OLDEST_VERSION: u16 = 1;
 
 /// The newest protocol version that this build supports.
-pub const NEWEST_VERSION: u16 = 1;
+pub const NEWEST_VERSION: u16 = 2;
 
 /// The next version, for tests.
 #[cfg(any(test, feature = "next-wire"))]
@@ -39,6 +40,11 @@ pub fn decode_as(version: u16, bytes: Bytes) -> Result<(Route, PeerMessage), Dec
     let mut bytes = BytesMut::from(bytes);
     take_from_version(version, &mut bytes)?;
     decode(bytes.freeze())
+}
+
+/// Whether `version` has this kind of message. A peer would close the connection at any other.
+pub(crate) fn has_message(version: u16, message: &PeerMessage) -> bool {
+    version >= 2 || !matches!(message, PeerMessage::BootCount(_))
 }
 
 /// Converts header and fixed part from the newest version to `version`.
@@ -179,6 +185,15 @@ mod tests {
         assert!(decode_as(new, plain.into()).is_err());
         assert_eq!(decode_as(new, other.clone().into()), Ok((ROUTE, heartbeat())));
         assert_eq!(encode_as(new, ROUTE, &heartbeat()), Ok(other.into()));
+    }
+
+    #[test]
+    fn a_peer_of_version_1_is_sent_no_boot_count() {
+        for (version, is_sent) in [(1, false), (2, true)] {
+            let mut queue = crate::session::SendQueue::new(1 << 20);
+            queue.push(version, ROUTE, &PeerMessage::BootCount(7)).expect("there is room");
+            assert_eq!(!queue.is_empty(), is_sent, "version {version}");
+        }
     }
 
     #[test]

@@ -199,6 +199,7 @@ fn any_message() -> impl Strategy<Value = PeerMessage> {
             PeerMessage::Pong(Pong { sent_us, wall_ms, applied: Index(applied), padding_age_us })
         }),
         1 => Just(PeerMessage::Padding),
+        1 => any::<u32>().prop_map(PeerMessage::BootCount),
         3 => hosts::host_message(),
         2 => admin::ask(),
         2 => admin::answer(),

@@ -31,7 +31,7 @@ const VERSION: u32 = 2;
 #[serde(default)]
 pub struct Lineage {
     version: u32,
-    /// `None` until a leader has run the schedule.
+    /// `None` until a member that has a backup location has begun one.
     pub timeline: Option<TimelineId>,
     /// When the timeline began, in Unix milliseconds.
     pub(super) since_ms: u64,
@@ -160,11 +160,8 @@ impl Lineage {
     }
 
     /// The lineage of a new timeline, which has no backup yet.
-    pub(super) fn begin(
-        timeline: TimelineId,
-        parent: Option<TimelinePosition>,
-        since_ms: u64,
-    ) -> Lineage {
+    #[must_use]
+    pub fn begin(timeline: TimelineId, parent: Option<TimelinePosition>, since_ms: u64) -> Lineage {
         Lineage { timeline: Some(timeline), since_ms, ..Lineage::child_of(parent) }
     }
 

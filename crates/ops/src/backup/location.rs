@@ -29,22 +29,16 @@ impl Location {
         Location::parse(&format!("{}/", text.trim_end_matches('/')))
     }
 
-    /// As [`Location::of_directory`] if `text` ends with `/`, or names an existing directory.
-    /// Otherwise it names an object.
+    /// As [`Location::of_directory`] if `text` ends with `/`. Otherwise it names an object, unless
+    /// a [`Repository`](super::Repository) finds a directory there. A share may hang, so this
+    /// touches no file.
     ///
     /// # Errors
     /// [`BackupError::Setting`].
     pub fn parse(text: &str) -> Result<Location, BackupError> {
         let mut url = parse_url(text)?;
         let path = Path::from_url_path(url.path()).map_err(|error| invalid(&error.to_string()))?;
-
-        let exists_as_directory =
-            url.scheme() == "file" && url.to_file_path().is_ok_and(|path| path.is_dir());
-        let object = if text.ends_with('/') || exists_as_directory {
-            None
-        } else {
-            path.filename().map(str::to_owned)
-        };
+        let object = if text.ends_with('/') { None } else { path.filename().map(str::to_owned) };
 
         // Cut the object's name off the URL, and let the rest end in one `/`.
         if let Ok(mut segments) = url.path_segments_mut() {
@@ -55,6 +49,17 @@ impl Location {
             segments.push("");
         }
         Ok(Location { directory: url, object })
+    }
+
+    /// The directory that is at the place of the object, if there is one on this machine, and
+    /// otherwise the same location. It may block for as long as a share hangs.
+    pub(super) fn resolved(self) -> Location {
+        let path = self.local_path().zip(self.object()).map(|(path, object)| path.join(object));
+        let directory = path.filter(|path| path.is_dir()).map(Url::from_directory_path);
+        match directory {
+            Some(Ok(directory)) => Location { directory, object: None },
+            _ => self,
+        }
     }
 
     /// The name of the object, if this is not a whole directory.

@@ -15,6 +15,7 @@
 //! | `name`, `lineage`, `catalog` | the order of backups, by descent |
 //! | `subject`, `schedule`, `scratch` | taking and verifying them |
 //! | `retention` | deleting them |
+//! | `witness` | keeping an empty cluster from beginning beside them |
 //! | `plan`, `restore` | choosing among them, and getting around damaged ones |
 //!
 //! Invariants:
@@ -41,6 +42,7 @@ mod subject;
 
 #[cfg(test)]
 mod tests;
+mod witness;
 
 pub use bucket::{Bucket, Produce};
 pub use catalog::{Catalog, Chain, Timeline};
@@ -55,6 +57,7 @@ pub use retention::Retention;
 pub use schedule::{BackupSettings, Schedule};
 pub use scratch::Scratch;
 pub use subject::{Consensus, Earlier, Restorer, State, Subject};
+pub use witness::{BackupAnswer, BackupWitness};
 
 pub use crate::metrics::{BackupFigures, BackupStatus};
 pub use crate::overview::TestOutcome;

@@ -217,7 +217,13 @@ impl Target {
             return refuse(format!("has no complete backup; name one anyway, such as {example}"));
         }
         if catalog.has_unknown {
-            return refuse("has backups with unknown names; name one of them".to_owned());
+            // A full backup that is named alone lacks the incremental backups after it.
+            return refuse(
+                "has backups of another version; to migrate them whole, restore this directory \
+                 with the version that wrote it, start that server, save a snapshot, and restore \
+                 that with this version; with --bump-revision=0, both restores keep the revisions"
+                    .to_owned(),
+            );
         }
         Ok(None)
     }

@@ -80,12 +80,13 @@ pub(super) struct Sent {
 
 impl Repository {
     /// Prepares access to the directory of `location`, without a request. With a `key`, backups are
-    /// encrypted and authenticated.
+    /// encrypted and authenticated. It may block only if the location names an object.
     ///
     /// # Errors
     /// The store's variables are invalid, or the system refuses a resource.
     pub fn open(location: &Location, key: Option<Key>) -> Result<Repository, BackupError> {
-        Ok(Repository::over(location, location.open()?, key))
+        let location = location.clone().resolved();
+        Ok(Repository::over(&location, location.open()?, key))
     }
 
     /// A repository whose objects are in `bucket`.

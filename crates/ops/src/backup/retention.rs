@@ -54,6 +54,41 @@ impl Retention {
         Ok(undeleted)
     }
 
+    /// Deletes the expired manual backups of the store whose backup `newest` has just been saved
+    /// and read back. Only the timeline identifies a store, because one that begins anew under the
+    /// same flags has the same cluster ID. So nothing is deleted if `newest` has none.
+    ///
+    /// # Errors
+    /// The directory cannot be listed, or an expired backup cannot be deleted.
+    pub fn prune_saved(self, repository: &Repository, newest: BackupName) -> io::Result<()> {
+        let catalog = Catalog::since(repository, None)?;
+        let Some(own) = newest.timeline().and_then(|id| catalog.timeline(id)) else {
+            return Ok(());
+        };
+
+        // A backup that sorts after `newest` stays: the disk or the clock has been set back since.
+        let is_counted = |name: BackupName| name.kind == BackupKind::Manual && name <= newest;
+        let saved = own.fulls().filter(|full| is_counted(full.name)).copied().collect();
+        let saved = with_valid_manifest(repository, saved)?;
+        let names = saved.iter().map(|full| full.name);
+        let daily = self.last_of_each_day(names.clone(), newest);
+        let expired: Vec<_> =
+            names.skip(self.last.max(1)).filter(|name| !daily.contains(name)).collect();
+        if delete_all(repository, &expired) > 0 {
+            return Err(io::Error::other(
+                "cannot delete all expired backups; check the permissions",
+            ));
+        }
+
+        // Remove what interrupted saves have left.
+        for (object, Backup { name, .. }) in &catalog.leftovers {
+            if is_counted(*name) && name.timeline() == Some(own.id) {
+                repository.bucket.delete(object)?;
+            }
+        }
+        Ok(())
+    }
+
     /// The scheduled backups that do not stay, the oldest first. `fulls` are those that count, the
     /// newest first.
     fn expired(self, timeline: &Timeline, fulls: &[Backup], lineage: &Lineage) -> Vec<BackupName> {

@@ -11,6 +11,9 @@
 //! take its place. But it declares them, so its members visit them several times a second. A
 //! newcomer leaves time for that between its two censuses.
 //!
+//! An empty cluster needs the answers of all voters, and of the backup location of each. Where the
+//! policy says so, it also needs an order of `jangada init` (`init.rs`).
+//!
 //! A *move* bootstraps a cluster from the files of another system, such as ZooKeeper. It must find
 //! every write that a majority of its servers had. A server without files cannot tell what it had,
 //! so the move waits until a majority of the voters have files and have read them to the end. With
@@ -24,10 +27,11 @@ use std::time::Duration;
 use futures_util::future::{Either, join_all, select};
 
 use super::{
-    Admission, BootstrapQuorum, Declaration, Declared, History, Joiner, LocalData, Newcomer,
-    Occupant, Policy, Source, VisitResponse, VisitTransport,
+    Admission, BACKUPS_WITNESS, BootstrapQuorum, Declaration, Declared, History, InitOrder, Joiner,
+    LocalData, Newcomer, Obstacle, Occupant, Policy, Source, VisitResponse, VisitTransport,
 };
 use crate::application::Application;
+use crate::backup::BackupAnswer;
 use crate::cluster::Cluster;
 use crate::member::LocalMember;
 use crate::runtime::Runtime;
@@ -42,8 +46,8 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 /// declares them. A member would visit several times meanwhile.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
-/// How long a majority waits for the other voters, which may have data. Servers that are started
-/// together come up within this time.
+/// How long a majority with data waits for the other voters, which may have newer data. Servers
+/// that are started together come up within this time.
 const GRACE: Duration = Duration::from_secs(2);
 
 /// How often an initial member checks whether it has a second voter.
@@ -65,113 +69,6 @@ pub struct Census {
     pub own: VisitResponse,
     /// Each declared server with its answer, or why there is none. This includes the own one.
     pub answers: Vec<(Declared, Result<VisitResponse, String>)>,
-}
-
-/// Why a newcomer does not bootstrap a cluster. The texts are for the log, and say what to do.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Obstacle {
-    /// This server is not declared.
-    #[error("this server is not among the declared members; add it to them, or stop it")]
-    Undeclared,
-    /// There is a cluster.
-    #[error(
-        "the cluster {0:x} exists, and its leader has not admitted this server yet; if this lasts, \
-         check that a majority of its members runs and declares this server, and read the leader's \
-         log"
-    )]
-    NotAdmitted(u64),
-    /// There is a cluster that can never have a leader again.
-    #[error(
-        "the cluster {cluster:x} has lost its majority: {} of its {voters} voters have no data \
-         ({}); nothing is replaced, because acknowledged writes may be lost; bring their data \
-         back, or start the member with the newest log once with --force-new-cluster, and the \
-         others will join it (see {guide})",
-        .lost.len(), .lost.join(", ")
-    )]
-    MajorityLost {
-        /// Its ID.
-        cluster: u64,
-        /// The number of its voters.
-        voters: usize,
-        /// The names of those whose servers are newcomers.
-        lost: Vec<String>,
-        /// [`Policy::guide`].
-        guide: &'static str,
-    },
-    /// A member of a cluster is in contact with a newcomer.
-    #[error(
-        "{member} is a member of a cluster that declares {visited}, so no other is bootstrapped; \
-         its leader admits servers while a majority of its members runs and declares them"
-    )]
-    Visited {
-        /// The member's name.
-        member: String,
-        /// The newcomer's name.
-        visited: String,
-    },
-    /// A server gives no answer that counts, and all must.
-    #[error(
-        "{name} may hold data, and has not said otherwise ({problem}); a cluster is bootstrapped \
-         only when every declared member answers that it is empty, so start it, or check its flags"
-    )]
-    Silent {
-        /// Its name.
-        name: String,
-        /// What has happened instead.
-        problem: String,
-    },
-    /// Too many servers give no answer that counts.
-    #[error(
-        "no majority of the declared servers answers ({problem}); start them with Jangada, and \
-         with the same settings for TLS"
-    )]
-    NoMajority {
-        /// What has happened instead at one of them.
-        problem: String,
-    },
-    /// Too few of the servers that answer have files to move.
-    #[error(
-        "fewer than a majority of the servers have files to move, so {name} may have writes that \
-         they lack ({problem}); start it with Jangada, with an empty directory if its data is \
-         lost"
-    )]
-    TooFewWithFiles {
-        /// A server that gives no answer.
-        name: String,
-        /// What has happened instead.
-        problem: String,
-    },
-    /// A server that gives no answer has clients, and so has data.
-    #[error(
-        "{0} serves clients but answers no visit, so no empty cluster is bootstrapped beside it; \
-         restart it with Jangada, and with the same list of servers"
-    )]
-    Serving(String),
-    /// Two newcomers declare different members.
-    #[error("{0} declares other members than this server; give all the same list")]
-    Disagreement(String),
-    /// A newcomer has set an earlier member's files aside.
-    #[error(
-        "no declared server is a member, but {0} keeps the files of an earlier member in \
-         'member.former'; they may be the last copy of the data, so move them elsewhere if a new \
-         cluster is to be bootstrapped"
-    )]
-    OldData(String),
-    /// The cluster would be empty, which its operator has ruled out.
-    #[error(
-        "too few of the servers that answer have data, and {name} must never begin an empty \
-         cluster; bring the data back, or restore a backup with --restore-from; for a first start, \
-         {first_start}"
-    )]
-    NeverEmpty {
-        /// A server that has that setting.
-        name: String,
-        /// [`Policy::first_start`].
-        first_start: &'static str,
-    },
-    /// Nothing is wrong: the named server has better data, or as good data and an earlier name.
-    #[error("no declared server is a member, and {0} is about to bootstrap the cluster")]
-    OtherServerBootstraps(String),
 }
 
 impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
@@ -241,13 +138,23 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
             let began = self.clock.now();
             let census = self.census().await?;
 
-            if let Err(obstacle) = self.check_census(&census).await {
-                first = None;
-                self.handler.set_reason(obstacle.to_string());
+            let order = self.handler.order().or_else(|| census.order().cloned());
+            let verdict = census.check(&self.handler.policy, order.as_ref());
+            let is_agreed = matches!(verdict, Ok(()) | Err(Obstacle::OtherServerBootstraps(_)));
+            self.handler.confirm_order(order.as_ref().filter(|_| is_agreed));
+            if let Err(obstacle) = verdict {
+                // The quiet time passes while only the order is missing, so that it acts at once.
+                first = match first {
+                    _ if obstacle != Obstacle::NeedsInit => None,
+                    Some(first) if first.1.still_holds_in(&census) => Some(first),
+                    _ => Some((self.clock.now(), census.clone())),
+                };
+                self.handler.set_obstacle(&obstacle);
                 let is_near = matches!(obstacle, Obstacle::NoMajority { .. });
                 self.clock.pause(if is_near { CENSUS_INTERVAL } else { IDLE_INTERVAL }).await;
                 continue;
             }
+            self.handler.clear_obstacle();
 
             let patience = census.patience();
             // Files that are still being read may turn out to be damaged.
@@ -270,12 +177,6 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
         }
     }
 
-    /// Succeeds if nothing in this one census keeps this server from bootstrapping a cluster.
-    async fn check_census(&self, census: &Census) -> Result<(), Obstacle> {
-        census.check(&self.handler.policy)?;
-        self.check_silent_voters(census).await
-    }
-
     /// Visits all declared servers. `None` if this one is no longer a newcomer.
     async fn census(&self) -> Option<Census> {
         let census = self.visit_all().await?;
@@ -283,22 +184,6 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
             Occupant::Newcomer(_) => Some(census.without_needless_readers()),
             Occupant::Member(_) => None,
         }
-    }
-
-    /// Fails if an empty cluster would begin beside a server that still serves its clients. A
-    /// standalone ZooKeeper that is being scaled out has no port for visits yet, so the two new
-    /// servers would be a majority without its data.
-    async fn check_silent_voters(&self, census: &Census) -> Result<(), Obstacle> {
-        if census.source() != Source::Empty {
-            return Ok(());
-        }
-        for (server, answer) in &census.answers {
-            if answer.is_err() && !server.is_observer && self.transport.serves_clients(server).await
-            {
-                return Err(Obstacle::Serving(server.name.clone()));
-            }
-        }
-        Ok(())
     }
 
     /// Visits all declared servers. `None` while this one is busy with its data.
@@ -392,8 +277,13 @@ impl Census {
         self
     }
 
+    /// An order of `jangada init` that a newcomer has confirmed.
+    fn order(&self) -> Option<&InitOrder> {
+        self.newcomers().find_map(|(_, newcomer)| newcomer.init.as_ref())
+    }
+
     /// Succeeds if the server that has asked is the one to bootstrap a cluster.
-    pub(super) fn check(&self, policy: &Policy) -> Result<(), Obstacle> {
+    pub(super) fn check(&self, policy: &Policy, order: Option<&InitOrder>) -> Result<(), Obstacle> {
         let VisitResponse { name, declaration, .. } = &self.own;
         // A standalone server declares nobody, not even itself.
         if !declaration.0.is_empty() && declaration.named(name).is_none() {
@@ -427,8 +317,17 @@ impl Census {
             BootstrapQuorum::All => self.voter_count(),
             BootstrapQuorum::Majority => self.voter_count() / 2 + 1,
         };
-        self.check_enough_answers(needed, policy)?;
-        self.check_enough_are_willing(needed, policy)?;
+        if self.source() == Source::Empty {
+            self.check_witnesses(order)?;
+        } else {
+            self.check_enough_answers(needed, policy)?;
+        }
+        if policy.bootstrap_quorum == BootstrapQuorum::Majority {
+            self.check_enough_are_willing(needed)?;
+        }
+        if self.source() == Source::Empty && policy.needs_init && order.is_none() {
+            return Err(Obstacle::NeedsInit);
+        }
 
         // The server with the best data bootstraps. Among equals, the first name wins.
         let chosen = self
@@ -440,6 +339,29 @@ impl Census {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Checks that every voter and every backup location has said that there is no cluster, unless
+    /// `order` waives it. One that knows of a cluster is named before one that is silent.
+    fn check_witnesses(&self, order: Option<&InitOrder>) -> Result<(), Obstacle> {
+        let mut backups: Vec<_> = self.newcomers().collect();
+        backups.sort_by_key(|(_, newcomer)| newcomer.local_data.backups != BackupAnswer::Found);
+        for (server, newcomer) in backups {
+            check_backups(&server.name, newcomer.local_data.backups, order)?;
+        }
+
+        for (server, answer) in self.answers.iter().filter(|(server, _)| !server.is_observer) {
+            let is_waived = order.is_some_and(|order| order.without.contains(&server.name));
+            if let Err(problem) = answer
+                && !is_waived
+            {
+                return Err(Obstacle::Silent {
+                    name: server.name.clone(),
+                    problem: problem.clone(),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Checks that all voters have answered, or else that `needed` of them have.
@@ -469,7 +391,7 @@ impl Census {
 
     /// Checks that `needed` voters are *willing*. A voter is unwilling if it must never begin an
     /// empty cluster, and has nothing of its own to begin one with.
-    fn check_enough_are_willing(&self, needed: usize, policy: &Policy) -> Result<(), Obstacle> {
+    fn check_enough_are_willing(&self, needed: usize) -> Result<(), Obstacle> {
         // A backup on any server satisfies all. Another server's files of the replaced system do
         // not, because they may be left over from a move long ago.
         if self.source() == Source::Backup {
@@ -481,10 +403,9 @@ impl Census {
         let (unwilling, willing): (Vec<_>, Vec<_>) =
             self.voting_newcomers().partition(|(_, newcomer)| is_unwilling(newcomer.local_data));
         match unwilling.first() {
-            Some((server, _)) if willing.len() < needed => Err(Obstacle::NeverEmpty {
-                name: server.name.clone(),
-                first_start: policy.first_start,
-            }),
+            Some((server, _)) if willing.len() < needed => {
+                Err(Obstacle::NeverEmpty { name: server.name.clone() })
+            }
             _ => Ok(()),
         }
     }
@@ -530,7 +451,7 @@ impl Census {
 
     /// The least time between the first census and this one.
     fn patience(&self) -> Duration {
-        if self.first_silent_voter().is_some() {
+        if self.first_silent_voter().is_some() && self.source() != Source::Empty {
             return GRACE;
         }
         // No member can visit a server that has no address.
@@ -543,6 +464,20 @@ impl Census {
             return Duration::ZERO;
         }
         QUIET_TIME
+    }
+}
+
+/// Succeeds if the backup location of the server `name` is no reason against an empty cluster.
+pub(super) fn check_backups(
+    name: &str,
+    backups: BackupAnswer,
+    order: Option<&InitOrder>,
+) -> Result<(), Obstacle> {
+    let is_waived = order.is_some_and(|order| order.without.contains(BACKUPS_WITNESS));
+    match backups {
+        BackupAnswer::Found => Err(Obstacle::Backups(name.to_owned())),
+        BackupAnswer::Silent if !is_waived => Err(Obstacle::BackupsSilent(name.to_owned())),
+        BackupAnswer::Silent | BackupAnswer::Empty => Ok(()),
     }
 }
 

@@ -10,6 +10,7 @@
 //! | a server | visits | and may |
 //! |---|---|---|
 //! | without data, a *newcomer* | all declared servers | bootstrap a cluster (`bootstrap.rs`) |
+//! | whose flags list the initial members | nobody | let its member begin (`consent.rs`) |
 //! | that was admitted | | restart before its log names the members (`start.rs`) |
 //! | that leads | those without a connected member | admit a newcomer (`reconcile.rs`) |
 //! | that is any member | the same | learn that it must not go on (`watch.rs`) |
@@ -23,8 +24,9 @@
 //! Invariants:
 //! 1. A member ID is given to one process only. So a server that has lost its disk never returns
 //!    under the ID whose votes and entries it has forgotten.
-//! 2. A cluster is bootstrapped only if, at one moment, enough of the declared servers were without
-//!    data, and none of them was in contact with a member.
+//! 2. An empty cluster is bootstrapped only if, at one moment, all declared voters were without
+//!    data, none of them was in contact with a member, and none of them saw a backup. Only an order
+//!    of `jangada init` (`init.rs`) waives a witness, and only one that does not answer.
 //! 3. A member is removed only if a newcomer has proven to be at its address, or if it is no longer
 //!    declared. Absence alone never suffices.
 //! 4. A member that has a leader acts only on what it finds by visiting a declared server. One
@@ -33,7 +35,11 @@
 
 mod abandoned;
 mod bootstrap;
+mod consent;
 mod history;
+mod init;
+mod init_file;
+mod obstacle;
 mod reconcile;
 mod rejoin;
 mod start;
@@ -45,13 +51,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub use crate::journal::{EventKind, Journal, Notice};
-pub use bootstrap::{Arrival, Census, Obstacle};
+pub use bootstrap::{Arrival, Census};
 pub use history::History;
+pub use init::{BACKUPS_WITNESS, InitOrder, InitProgress, InitRequest, InitStage};
+pub use init_file::{InitFile, answer_init_file};
+pub use obstacle::Obstacle;
 pub use reconcile::reconciler;
 pub use rejoin::{ExitCause, IfRemoved, NextStep, holds_data};
 use serde::{Deserialize, Serialize};
 pub use start::{Start, forget_joined_members};
-pub use tcp::{ClientProbe, TcpVisitTransport};
+pub use tcp::TcpVisitTransport;
 pub use visit_handler::{
     Admission, LocalData, Newcomer, Occupant, Source, VisitHandler, VisitResponse,
 };
@@ -112,8 +121,12 @@ impl Declaration {
 /// What a kind of server decides in its own way.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
-    /// Who must be without data before a cluster is bootstrapped.
+    /// Who must answer before a cluster is bootstrapped from a backup or from another system's
+    /// files. An empty cluster always needs all voters.
     pub bootstrap_quorum: BootstrapQuorum,
+    /// Whether an empty cluster begins only on an order of `jangada init`. Such servers must admit
+    /// only each other as visitors, because a visitor may bring the order.
+    pub needs_init: bool,
     /// Whether a server's own line in its declaration has the address at which the others reach it.
     /// If not, servers compare only their names.
     pub knows_own_address: bool,
@@ -121,9 +134,6 @@ pub struct Policy {
     pub is_strict: bool,
     /// Makes the ID of a new member on this server from a random number. The ID must not be 0.
     pub member_id: fn(&Declared, u64) -> u64,
-    /// Advice for the log: how an operator allows a first start to servers that are set never to
-    /// begin an empty cluster.
-    pub first_start: &'static str,
     /// The document that explains how servers join.
     pub guide: &'static str,
 }
@@ -133,16 +143,16 @@ impl Default for Policy {
     fn default() -> Policy {
         Policy {
             bootstrap_quorum: BootstrapQuorum::All,
+            needs_init: true,
             knows_own_address: true,
             is_strict: true,
             member_id: |_, random| random,
-            first_start: "start the servers without --never-start-empty",
             guide: "docs/operating/joining.md",
         }
     }
 }
 
-/// Who must be without data before a cluster is bootstrapped.
+/// Who must answer before a cluster is bootstrapped with data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BootstrapQuorum {
     /// All declared voters. One that does not answer may hold the only copy of the data.
@@ -167,12 +177,6 @@ pub trait VisitTransport {
     /// Whether only the cluster's own servers can visit this one, because a visitor must have their
     /// secret, or a certificate that no client has.
     fn admits_only_servers(&self) -> bool;
-
-    /// Whether something at the address of `server` serves clients, although it answers no visit.
-    /// Completes within seconds.
-    fn serves_clients(&self, _server: &Declared) -> impl Future<Output = bool> {
-        async { false }
-    }
 }
 
 /// One server's part in bootstrapping and joining. It outlives the server's members. Clones

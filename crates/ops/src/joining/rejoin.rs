@@ -4,12 +4,13 @@
 //! as a new member, which needs an empty directory. But the old files may be the last copy of a
 //! write, so the server sets them aside, unless they certainly hold no write.
 //!
-//! The callers, which are the server programs and the simulator, only carry these decisions out.
+//! [`life_cycle`](crate::life_cycle) carries these decisions out.
 
 use jangada::Index;
-use jangada::raw::{NodeError, StartError, StopReason};
+use jangada::raw::{NodeError, StartError, Status, StopReason};
 use jangada_wal::{Disk, OpenError, Wal, is_unused};
 
+use super::consent::describe;
 use super::{EventKind, Joiner, Occupant, OtherCluster, StopCause, VisitResponse, VisitTransport};
 use crate::application::Application;
 use crate::member::LocalMember;
@@ -30,6 +31,21 @@ pub enum ExitCause {
     Server(#[from] StopCause),
 }
 
+impl ExitCause {
+    /// Why the library has stopped a member, whose last `status` this is. It reports a member that
+    /// has served alone, and that another cluster has then claimed, like one that has lost its
+    /// disk.
+    #[must_use]
+    pub fn of_stopped(error: NodeError, status: &Status) -> ExitCause {
+        match (&error, status.claim) {
+            (NodeError::Ended(StopReason::Wiped { .. }), Some(claim)) if status.last > Index(0) => {
+                StopCause::Claimed(describe(claim)).into()
+            }
+            _ => error.into(),
+        }
+    }
+}
+
 /// What a server does if its member can never run again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IfRemoved {
@@ -44,6 +60,8 @@ pub enum IfRemoved {
 pub enum NextStep {
     /// Keep the data, [stand by](Joiner::stand_by), and then start the member again.
     StandBy(Box<OtherCluster>),
+    /// Keep the data with this claim of another cluster, and wait for the operator.
+    KeepClaim(String),
     /// Start the member again.
     Restart,
     /// Set the member's files aside if its log [holds data](holds_data), and delete them otherwise.
@@ -75,6 +93,9 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
             // needed, so this member neither serves nor gives up its data.
             ExitCause::Server(StopCause::SplitBrain(other_cluster)) => {
                 return NextStep::StandBy(other_cluster.clone());
+            }
+            ExitCause::Server(StopCause::Claimed(claim)) => {
+                return NextStep::KeepClaim(claim.clone());
             }
             // A leader may have reached the member while it was stopping.
             ExitCause::Server(StopCause::Unreached) if self.has_entries() => {

@@ -15,9 +15,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the whole of a visit may take, with the lookup of the name.
 const VISIT_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Asks a server, in its clients' protocol, whether it serves them. It may block for seconds.
-pub type ClientProbe = Arc<dyn Fn(&Declared) -> bool + Send + Sync>;
-
 /// Reaches the declared servers over TCP.
 #[derive(Clone)]
 pub struct TcpVisitTransport {
@@ -27,9 +24,6 @@ pub struct TcpVisitTransport {
     pub needs_tls: bool,
     /// See [`VisitTransport::admits_only_servers`].
     pub admits_only_servers: bool,
-    /// Implements [`VisitTransport::serves_clients`]. It is needed only where a majority
-    /// bootstraps a cluster.
-    pub client_probe: Option<ClientProbe>,
 }
 
 impl std::fmt::Debug for TcpVisitTransport {
@@ -74,13 +68,6 @@ impl VisitTransport for TcpVisitTransport {
 
     fn admits_only_servers(&self) -> bool {
         self.admits_only_servers
-    }
-
-    async fn serves_clients(&self, server: &Declared) -> bool {
-        let Some(probe) = self.client_probe.clone() else { return false };
-        let server = server.clone();
-        let probing = tokio::task::spawn_blocking(move || probe(&server));
-        matches!(tokio::time::timeout(VISIT_TIMEOUT, probing).await, Ok(Ok(true)))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::history::Relation;
 use super::*;
+use crate::backup::BackupAnswer;
 
 fn server(number: usize) -> Declared {
     let (name, peer_urls) = (format!("m{number}"), vec![format!("http://m{number}:1")]);
@@ -10,8 +11,18 @@ fn server(number: usize) -> Declared {
 
 /// Why m1 does not bootstrap, with one letter per server. `E` is empty, `B` has a backup, `N` must
 /// never start empty, `O` keeps old data, `V` was visited, `M` is a member, and `-` is silent.
-/// A digit has files to move, with so many changes.
+/// `F` has found backups, and the location of `S` is silent. A digit has files to move, with so
+/// many changes.
 fn obstacle(servers: &str, bootstrap_quorum: BootstrapQuorum) -> Option<Obstacle> {
+    obstacle_under(servers, bootstrap_quorum, Some(&[]))
+}
+
+/// The same under an order that waives the witnesses `without`, or under none.
+fn obstacle_under(
+    servers: &str,
+    bootstrap_quorum: BootstrapQuorum,
+    without: Option<&[&str]>,
+) -> Option<Obstacle> {
     let declaration = Declaration((1..=servers.len()).map(server).collect());
     let answer = |(number, letter): (usize, char)| {
         let local_data = LocalData {
@@ -22,13 +33,18 @@ fn obstacle(servers: &str, bootstrap_quorum: BootstrapQuorum) -> Option<Obstacle
             },
             is_reading: false,
             has_old_data: letter == 'O',
+            backups: match letter {
+                'F' => BackupAnswer::Found,
+                'S' => BackupAnswer::Silent,
+                _ => BackupAnswer::Empty,
+            },
             never_starts_empty: letter == 'N',
         };
         let visitor = (letter == 'V').then(|| "m9".to_owned());
         let voters = declaration.0.iter().map(|server| server.peer_urls.clone()).collect();
         let occupant = match letter {
             'M' => Occupant::Member(History { cluster: 7, voters, ..History::default() }),
-            _ => Occupant::Newcomer(Newcomer { ticket: 1, local_data, visitor }),
+            _ => Occupant::Newcomer(Newcomer { ticket: 1, local_data, visitor, init: None }),
         };
         let (name, declaration) = (server(number).name, declaration.clone());
         let answer = (letter != '-').then_some(VisitResponse { name, declaration, occupant });
@@ -36,16 +52,39 @@ fn obstacle(servers: &str, bootstrap_quorum: BootstrapQuorum) -> Option<Obstacle
     };
     let answers: Vec<_> = (1..).zip(servers.chars()).map(answer).collect();
     let census = Census { own: answers[0].1.clone().unwrap(), answers };
-    census.check(&Policy { bootstrap_quorum, ..Policy::default() }).err()
+    let order = without.map(|names| names.iter().map(ToString::to_string).collect());
+    let order = order.map(|without| InitOrder { without });
+    census.check(&Policy { bootstrap_quorum, ..Policy::default() }, order.as_ref()).err()
 }
 
 #[test]
-fn the_policy_decides_how_many_servers_must_say_that_they_are_empty() {
-    assert_eq!(obstacle("EEE", BootstrapQuorum::All), None);
-    assert!(matches!(obstacle("EE-", BootstrapQuorum::All), Some(Obstacle::Silent { .. })));
-    assert_eq!(obstacle("EE-", BootstrapQuorum::Majority), None);
+fn an_empty_cluster_needs_the_answer_of_every_witness() {
+    for quorum in [BootstrapQuorum::All, BootstrapQuorum::Majority] {
+        assert_eq!(obstacle("EEE", quorum), None);
+        assert!(matches!(obstacle("EE-", quorum), Some(Obstacle::Silent { .. })));
+        assert_eq!(obstacle("ESE", quorum), Some(Obstacle::BackupsSilent("m2".to_owned())));
+        assert_eq!(obstacle("SEF", quorum), Some(Obstacle::Backups("m3".to_owned())));
+    }
+}
+
+#[test]
+fn an_order_waives_only_the_silent_witnesses_that_it_names() {
+    let obstacle = |servers, without| obstacle_under(servers, BootstrapQuorum::All, without);
+    assert_eq!(obstacle("EEE", None), Some(Obstacle::NeedsInit));
+    assert_eq!(obstacle("EE-", Some(&["m3"])), None);
+    assert_eq!(obstacle("ESE", Some(&["backups"])), None);
+    assert!(matches!(obstacle("E--", Some(&["m3"])), Some(Obstacle::Silent { .. })));
+    assert!(obstacle("EEM", Some(&["m3"])).is_some_and(|it| it.shows_cluster()));
+    assert!(obstacle("EFE", Some(&["backups", "m2"])).is_some_and(|it| it.shows_cluster()));
+}
+
+#[test]
+fn a_restore_needs_no_order_and_keeps_its_quorum() {
+    assert_eq!(obstacle_under("BFS", BootstrapQuorum::All, None), None);
+    assert!(matches!(obstacle("BE-", BootstrapQuorum::All), Some(Obstacle::Silent { .. })));
+    assert_eq!(obstacle("BE-", BootstrapQuorum::Majority), None);
     assert!(matches!(
-        obstacle("E--", BootstrapQuorum::Majority),
+        obstacle("B--", BootstrapQuorum::Majority),
         Some(Obstacle::NoMajority { .. })
     ));
 }
@@ -66,8 +105,7 @@ fn the_server_with_a_backup_bootstraps_even_if_the_others_never_start_empty() {
         obstacle("EBE", BootstrapQuorum::All),
         Some(Obstacle::OtherServerBootstraps("m2".to_owned()))
     );
-    assert_eq!(obstacle("BNN", BootstrapQuorum::All), None);
-    assert!(matches!(obstacle("EEN", BootstrapQuorum::All), Some(Obstacle::NeverEmpty { .. })));
+    assert_eq!(obstacle("BNN", BootstrapQuorum::Majority), None);
     assert!(matches!(
         obstacle("ENN", BootstrapQuorum::Majority),
         Some(Obstacle::NeverEmpty { .. })

@@ -24,7 +24,12 @@ use jangada_net::{MemberList, host_port};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::{Declaration, Declared, History, Journal, Policy};
+use super::init::{Orders, ServerState};
+use super::{
+    Declaration, Declared, History, InitOrder, InitProgress, InitRequest, InitStage, Journal,
+    Obstacle, Policy,
+};
+use crate::backup::BackupAnswer;
 use crate::runtime::Runtime;
 
 /// For how long a visit counts as contact with its visitor. Visits follow each other within a
@@ -77,6 +82,8 @@ pub struct Newcomer {
     pub local_data: LocalData,
     /// The name of a member that has visited it a moment ago.
     pub visitor: Option<String>,
+    /// An order of `jangada init` that it has confirmed.
+    pub init: Option<InitOrder>,
 }
 
 /// What a server without a log has, and what its operator allows it.
@@ -89,7 +96,9 @@ pub struct LocalData {
     pub is_reading: bool,
     /// Whether it keeps the files of an earlier member aside.
     pub has_old_data: bool,
-    /// Whether it must never begin an empty cluster.
+    /// What its backup location shows.
+    pub backups: BackupAnswer,
+    /// Whether it must never begin an empty cluster, as with ZooKeeper's `db.autocreate=false`.
     pub never_starts_empty: bool,
 }
 
@@ -173,6 +182,9 @@ struct State {
     /// The transport accepts them although the log may not list them, because a member that has
     /// missed the replacement of all its peers could otherwise never catch up.
     vouched: BTreeMap<Declared, (Duration, u64)>,
+    orders: Orders,
+    /// Whether the server's member belongs to a cluster that has begun without data.
+    began_empty: bool,
     /// Why the server runs no member.
     reason: String,
     /// When a reason was last logged, and which one. The text is empty if that was no warning yet.
@@ -210,6 +222,8 @@ impl VisitHandler {
             admitting_voters: Vec::new(),
             visitors: BTreeMap::new(),
             vouched: BTreeMap::new(),
+            orders: Orders::default(),
+            began_empty: false,
             reason: String::new(),
             logged: None,
         });
@@ -253,7 +267,88 @@ impl VisitHandler {
         let history = move || handle.with_status(|status| History::of(cluster, status));
         let mut state = self.state();
         state.role = Role::Member(Box::new(history));
+        state.orders.server = ServerState::HasData;
         state.reason.clear();
+    }
+
+    /// Notes that this server has data, whether or not its member runs.
+    pub(crate) fn keep_data(&self) {
+        let mut state = self.state();
+        state.orders.server = ServerState::HasData;
+        state.reason.clear();
+    }
+
+    /// Notes that this server's member has begun to serve clients.
+    pub fn set_serving(&self) {
+        self.state().orders.server = ServerState::Serves;
+    }
+
+    pub(super) fn serves(&self) -> bool {
+        self.state().orders.server == ServerState::Serves
+    }
+
+    /// Notes that this server's member belongs to a cluster that has begun without data. A restored
+    /// cluster is meant to take the place of another, so only an empty one gives way to a claim.
+    pub fn set_began_empty(&self) {
+        self.state().began_empty = true;
+    }
+
+    pub(super) fn began_empty(&self) -> bool {
+        self.state().began_empty
+    }
+
+    /// Takes or repeats an order of `jangada init`, whose sender the caller has authenticated.
+    pub fn receive_order(&self, order: InitOrder) -> InitProgress {
+        let mut state = self.state();
+        let stage = state.orders.receive(order, (self.now)());
+        let reason = match (stage, state.orders.server) {
+            (InitStage::Refused, ServerState::HasData | ServerState::Serves) => {
+                format!("{} is a member of a cluster already", self.name)
+            }
+            _ => state.reason.clone(),
+        };
+        InitProgress { stage, reason }
+    }
+
+    /// As [`VisitHandler::receive_order`], but an order for an earlier wait has no effect.
+    pub fn receive_request(&self, InitRequest { init, ticket }: InitRequest) -> InitProgress {
+        if self.ticket() != Some(ticket) {
+            return InitProgress { stage: InitStage::Waiting, reason: self.reason() };
+        }
+        self.receive_order(init)
+    }
+
+    /// The ticket of this server's wait; `None` unless it is a newcomer.
+    #[must_use]
+    pub fn ticket(&self) -> Option<u64> {
+        match self.state().role {
+            Role::Newcomer { ticket, .. } => Some(ticket),
+            Role::Busy | Role::Member(_) => None,
+        }
+    }
+
+    /// The order that this server has received, unless it has lapsed.
+    pub(super) fn order(&self) -> Option<InitOrder> {
+        self.state().orders.current((self.now)()).cloned()
+    }
+
+    /// Notes whether the witnesses agree to a first start, and under which order.
+    pub(super) fn confirm_order(&self, order: Option<&InitOrder>) {
+        self.state().orders.confirm(order);
+    }
+
+    /// Sets what keeps this server from beginning a cluster.
+    pub(super) fn set_obstacle(&self, obstacle: &Obstacle) {
+        self.state().orders.server =
+            if obstacle.shows_cluster() { ServerState::KnowsCluster } else { ServerState::Unaware };
+        self.set_reason(obstacle.to_string());
+    }
+
+    /// Notes that nothing keeps this server from beginning a cluster any more.
+    pub(super) fn clear_obstacle(&self) {
+        let mut state = self.state();
+        state.orders.server = ServerState::Unaware;
+        "it is about to bootstrap the cluster".clone_into(&mut state.reason);
     }
 
     /// Why this server runs no member, and what to do about that; empty if it runs one.
@@ -275,8 +370,10 @@ impl VisitHandler {
 
         if is_due {
             let mut warned_of = reason.clone();
+            let has_data = matches!(state.role, Role::Member(_))
+                || matches!(state.orders.server, ServerState::HasData | ServerState::Serves);
             match state.role {
-                Role::Member(_) => tracing::error!(reason, "this server keeps its data, and waits"),
+                _ if has_data => tracing::error!(reason, "this server keeps its data, and waits"),
                 Role::Newcomer { local_data, .. } if local_data.source.has_history() => {
                     tracing::warn!(reason, "this server has data to move, and waits");
                 }
@@ -298,6 +395,8 @@ impl VisitHandler {
         let mut state = self.state();
         state.role = Role::Newcomer { ticket, local_data };
         state.admission = None;
+        state.orders.server = ServerState::Unaware;
+        state.began_empty = false;
     }
 
     /// Changes the local data, if this server is still a newcomer.
@@ -356,7 +455,8 @@ impl VisitHandler {
         let occupant = match &state.role {
             Role::Busy => return None,
             &Role::Newcomer { ticket, local_data } => {
-                Occupant::Newcomer(Newcomer { ticket, local_data, visitor })
+                let init = state.orders.confirmed((self.now)()).cloned();
+                Occupant::Newcomer(Newcomer { ticket, local_data, visitor, init })
             }
             Role::Member(history) => Occupant::Member(history()),
         };
@@ -459,6 +559,12 @@ impl jangada_net::visit::Handler for VisitHandler {
 
     fn receive(&self, request: &[u8]) -> Option<Vec<u8>> {
         let busy = || "it is busy with its data, as during a restore".to_owned();
+        if self.policy.needs_init
+            && let Ok(request) = serde_json::from_slice(request)
+        {
+            return serde_json::to_vec(&self.receive_request(request)).ok();
+        }
+
         let request = serde_json::from_slice(request).ok()?;
         let response: Response = match self.consider(request) {
             Ok(()) => self.own_response().ok_or_else(busy),

@@ -70,6 +70,10 @@ pub enum StopCause {
     /// server must [stand by](Joiner::stand_by).
     #[error(transparent)]
     SplitBrain(Box<OtherCluster>),
+    /// It has begun an empty cluster alone, and a proven member of another one claims its address.
+    /// The text says so.
+    #[error("split brain: {0}")]
+    Claimed(String),
     /// Its bootstrap or its admission [has failed](Joiner::await_failed_admission).
     #[error("no leader has reached this new member")]
     Unreached,
@@ -257,6 +261,12 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
                             self.report_split_brain(&name, member.status().cluster_id, &history);
                         }
                     }
+                    Finding::Parted if self.is_claimed_by(member, &history) => {
+                        let cluster = history.cluster;
+                        return StopCause::Claimed(format!(
+                            "{name} of the cluster {cluster:x} has a voter at this server's peer URL"
+                        ));
+                    }
                     Finding::Parted => {
                         self.report_split_brain(&name, member.status().cluster_id, &history);
                     }
@@ -264,6 +274,25 @@ impl<S: VisitTransport, R: Runtime> Joiner<S, R> {
                 }
             }
         }
+    }
+
+    /// Whether a visitor with this `history` shows that `member` has begun an empty cluster in
+    /// place of a member that had lost its disk. A server that names only itself asks no other
+    /// server at its first start, so only a visitor can show that.
+    fn is_claimed_by<A: Application, M: Runtime>(
+        &self,
+        member: &LocalMember<A, M>,
+        history: &History,
+    ) -> bool {
+        let (own, declaration) = (history_of(member), self.handler.declaration());
+        let Some(server) = declaration.named(self.handler.name()) else { return false };
+        let is_alone = declaration.0.len() == 1 && own.members == [own.member];
+        let has_voter_here = history.voters.iter().any(|urls| server.has_one_of(urls));
+        self.transport.admits_only_servers()
+            && self.handler.began_empty()
+            && is_alone
+            && history.cluster != own.cluster
+            && has_voter_here
     }
 
     /// Reports a lost majority while so many voters have lost their data that there can never be a

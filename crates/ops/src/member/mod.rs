@@ -495,6 +495,10 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
         })
     }
 
+    fn first_start_wait(&self) -> Option<String> {
+        self.metrics().journal.get()?.own_wait()
+    }
+
     fn time_ms(&self) -> u64 {
         let Inner { member, runtime, clock, .. } = &*self.inner;
         let entry = member.handle.with_status(|status| {

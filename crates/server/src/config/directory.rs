@@ -15,9 +15,9 @@
 //! directories could write to one store.
 
 use std::io::ErrorKind;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use jangada_ops::life_cycle::{DataDirectory, FileSystem};
 use jangada_store::STORE_FILE;
 use jangada_wal::{FileDisk, OpenError};
 
@@ -78,10 +78,10 @@ impl Config {
         Ok(Directories { log: open("wal-dir", &self.wal_dir, &self.wal_dir)?, _member: member })
     }
 
-    /// Durably creates the store's folder, if it is missing.
-    pub(crate) fn create_store_dir(&self) -> std::io::Result<()> {
-        std::fs::DirBuilder::new().mode(0o700).recursive(true).create(self.store_dir())?;
-        std::fs::File::open(self.member_dir())?.sync_all()
+    /// The data directory and the log's, as a whole.
+    pub(crate) fn directory<F: FileSystem>(&self, files: F) -> std::io::Result<DataDirectory<F>> {
+        let root = std::path::absolute(&self.data_dir)?;
+        Ok(DataDirectory::new(files, &root, &std::path::absolute(&self.wal_dir)?))
     }
 
     pub(crate) fn check_restored(&self) -> Result<(), ConfigError> {

@@ -29,8 +29,6 @@ pub struct Joining {
     pub allows_unauthenticated_backup: bool,
     /// Whether that cluster is a standby for `jangada migrate`.
     pub is_standby: bool,
-    /// Whether a new cluster may only start from a backup.
-    pub never_starts_empty: bool,
 }
 
 /// Rejects the first of `flags` that is set, because it would have no effect.
@@ -69,7 +67,6 @@ impl Joining {
                 "restore-to",
                 "restore-standby",
                 "allow-unauthenticated-backup",
-                "never-start-empty",
             ];
             refuse(settings, &flags, "it needs --initial-cluster-state auto")?;
             return Ok(None);
@@ -90,7 +87,6 @@ impl Joining {
             restore_to: restore_to.map_err(|error| ConfigError::unusable("restore-to", &error))?,
             allows_unauthenticated_backup: settings.flag("allow-unauthenticated-backup"),
             is_standby: settings.flag("restore-standby"),
-            never_starts_empty: settings.flag("never-start-empty"),
         };
         if joining.members_file.is_some() {
             refuse(settings, &["initial-cluster"], "--initial-cluster-file names the members too")?;
@@ -119,6 +115,11 @@ impl Joining {
         }
         Ok(Some(joining))
     }
+}
+
+/// Where another program saves snapshots; `None` if none does.
+pub(super) fn external_backups(settings: &Settings) -> Result<Option<Location>, ConfigError> {
+    location(settings, "external-backup-url", Location::of_directory)
 }
 
 /// The schedule of backups; `None` if there is to be none.

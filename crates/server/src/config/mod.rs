@@ -47,7 +47,7 @@ use jangada_etcd::Jwt;
 use jangada_etcd::settings::{AuthSettings, TokenSettings, UiMode};
 use jangada_kv::MEMORY_BUDGET_MIN;
 use jangada_ops::audit::AuditSettings;
-use jangada_ops::backup::BackupSettings;
+use jangada_ops::backup::{BackupSettings, Location};
 use jangada_ops::traces::TraceSettings;
 use jangada_store::MEMORY_LIMIT_MIN;
 
@@ -255,6 +255,8 @@ pub struct Config {
     pub audit: Option<AuditSettings>,
     /// The schedule of backups; `None` for none.
     pub backup: Option<BackupSettings>,
+    /// Where another program, such as the Debian package's timer, saves snapshots.
+    pub external_backups: Option<Location>,
     /// The file with the key for writing and reading backups.
     pub backup_key_file: Option<PathBuf>,
     /// The file with the password of root, if the member enables authentication itself.
@@ -348,6 +350,7 @@ impl Config {
             log: LogConfig::from_settings(settings),
             audit: audit::from_settings(settings)?,
             backup: joining::backup(settings)?,
+            external_backups: joining::external_backups(settings)?,
             backup_key_file: settings.path("backup-key-file"),
             root_password_file: settings.path("root-password-file"),
             traces: traces(settings)?,

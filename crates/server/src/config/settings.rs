@@ -58,12 +58,21 @@ impl Settings {
         arguments: &Arguments,
         environment: &Environment,
     ) -> Result<(), ConfigError> {
+        // A package sets this beside its timer. Were it dropped, a lost store would begin anew.
+        const KEPT: &str = "external-backup-url";
+        if let Some(text) = arguments.flags.get(KEPT) {
+            self.take(KEPT, text, Source::Flag)?;
+        } else if let Some(text) = environment.settings.get(KEPT) {
+            self.take(KEPT, text, Source::Environment)?;
+        }
+
         for (name, value) in file::read(path)? {
             self.values.insert(name, (value, Source::File));
         }
         let flags = arguments.flags.keys().map(|name| (*name, Source::Flag));
         let variables = environment.settings.keys().map(|name| (*name, Source::Environment));
-        for (name, source) in flags.chain(variables).filter(|(name, _)| *name != "config-file") {
+        let is_replaced = |(name, _): &(&str, Source)| !["config-file", KEPT].contains(name);
+        for (name, source) in flags.chain(variables).filter(is_replaced) {
             self.warnings.push(Warning::ReplacedByFile { name, source, path: path.to_owned() });
         }
         Ok(())

@@ -194,7 +194,7 @@ const CLUSTERING: &[Setting] = &[
         Choice(&["new", "existing", "auto"]),
         "new",
         "new to bootstrap a cluster, existing to join one, or auto to let the members decide \
-         automatically",
+         automatically, after one 'jangada init'",
     ),
     Setting::supported(
         "initial-cluster-file",
@@ -209,13 +209,6 @@ const CLUSTERING: &[Setting] = &[
         "",
         "file with a shared secret by which members without certificates authenticate each other \
          when they join; needs --initial-cluster-state=auto",
-    ),
-    Setting::supported(
-        "never-start-empty",
-        Bool,
-        "false",
-        "never bootstrap an empty cluster, but only join one or restore a backup; set it after \
-         the first start; needs --initial-cluster-state=auto",
     ),
     Setting::supported(
         "initial-cluster-token",
@@ -712,6 +705,13 @@ const BACKUPS: &[Setting] = &[
         "",
         "file with the key that encrypts and authenticates backups, as written by age-keygen; if \
          empty, backups are not encrypted",
+    ),
+    Setting::supported(
+        "external-backup-url",
+        Text,
+        "",
+        "directory or URL into which a timer saves this cluster's snapshots; while it has any, a \
+         server without data begins no empty cluster; --config-file does not replace it",
     ),
     Setting::supported(
         "restore-from",

@@ -16,11 +16,12 @@ use std::path::Path;
 use jangada::raw::InitialClusterState;
 use jangada_kv::VALUES_DIRECTORY;
 use jangada_ops::joining::Start;
+use jangada_ops::life_cycle::FileSystem;
 
 use super::restore::{Restoration, create_log, import_store, partial_store};
 use crate::config::{Config, ConfigError, Directories, default_wal_dir};
 use crate::etcd_file::file::{Check, SnapshotFile, is_database};
-use crate::etcd_file::log::{EtcdLog, files, is_segment};
+use crate::etcd_file::log::{EtcdLog, is_segment};
 
 /// The folder with etcd's files during the conversion.
 const IMPORTING: &str = "importing";
@@ -35,24 +36,24 @@ const SNAPSHOT: &str = "etcd-snapshot";
 const LOG_NOTE: &str = "wal-dir";
 
 /// Converts the data directory if etcd's tools have just restored it, or resumes a conversion.
-pub(crate) fn adopt(config: &Config) -> Result<(), ConfigError> {
-    try_adopt(config).map_err(|error| ConfigError::Directory {
+pub(crate) fn adopt(files: &impl FileSystem, config: &Config) -> Result<(), ConfigError> {
+    try_adopt(files, config).map_err(|error| ConfigError::Directory {
         name: "data-dir",
         path: config.data_dir.clone(),
         problem: format!("the data of an etcd in it cannot be converted: {error}"),
     })
 }
 
-fn try_adopt(config: &Config) -> io::Result<()> {
+fn try_adopt(files: &impl FileSystem, config: &Config) -> io::Result<()> {
     let lock = || config.open_directories().map_err(io::Error::other);
     let importing = config.member_dir().join(IMPORTING);
     if !is_database(&config.store_file()) {
-        return if importing.exists() { convert(config, &lock()?) } else { Ok(()) };
+        return if importing.exists() { convert(files, config, &lock()?) } else { Ok(()) };
     }
     // A running etcd holds this lock, even without a leader. Holding it keeps etcd from starting.
     let database = File::open(config.store_file())?;
     let inner = default_wal_dir(&config.data_dir);
-    let has_segments = files(&config.wal_dir)?.iter().any(|path| is_segment(path));
+    let has_segments = files.files_in(&config.wal_dir)?.iter().any(|path| is_segment(path));
     let log_dir = if has_segments { &config.wal_dir } else { &inner };
     if database.try_lock().is_err() {
         return Ok(());
@@ -63,42 +64,35 @@ fn try_adopt(config: &Config) -> io::Result<()> {
         return Ok(());
     }
     let is_etcds = |path: &Path| is_segment(path) || path.extension() == Some("tmp".as_ref());
-    let logs = [files(&config.wal_dir)?, files(&inner)?].concat();
+    let logs = [files.files_in(&config.wal_dir)?, files.files_in(&inner)?].concat();
     if !logs.iter().all(|path| is_etcds(path) || path.ends_with("lock")) {
         return Err(io::Error::other(
             "it or the log's directory holds other data, too; restore into empty directories",
         ));
     }
     let directories = lock()?;
-    preserve(config, log_dir)?;
-    convert(config, &directories)
+    preserve(files, config, log_dir)?;
+    convert(files, config, &directories)
 }
 
 /// Creates [`IMPORTING`] atomically, with etcd's database and log.
-fn preserve(config: &Config, log_dir: &Path) -> io::Result<()> {
+fn preserve(files: &impl FileSystem, config: &Config, log_dir: &Path) -> io::Result<()> {
     let importing = config.member_dir().join(IMPORTING);
     let partial = importing.with_extension("tmp");
-    remove_if_present(&importing)?;
-    remove_if_present(&partial)?;
-    fs::create_dir(&partial)?;
-    let link = |from: &Path, to: &Path| {
-        // The log may be on another file system.
-        fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop))?;
-        sync(to)
-    };
-    link(&config.store_file(), &partial.join(SNAPSHOT))?;
-    for segment in files(log_dir)?.iter().filter(|path| is_segment(path)) {
-        link(segment, &partial.join(segment.file_name().expect("a segment has a name")))?;
+    files.remove(&importing)?;
+    files.remove(&partial)?;
+    files.create_private_folder(&partial)?;
+
+    files.link(&config.store_file(), &partial.join(SNAPSHOT))?;
+    for segment in files.files_in(log_dir)?.iter().filter(|path| is_segment(path)) {
+        files.link(segment, &partial.join(segment.file_name().expect("a segment has a name")))?;
     }
-    fs::write(partial.join(LOG_NOTE), log_note(config)?)?;
-    sync(&partial.join(LOG_NOTE))?;
-    sync(&partial)?;
-    fs::rename(partial, importing)?;
-    sync(&config.member_dir())
+    files.replace(&partial.join(LOG_NOTE), &log_note(config)?)?;
+    files.rename(&partial, &importing)
 }
 
 /// Builds the store and the log from the files in [`IMPORTING`]. It can be repeated after a crash.
-fn convert(config: &Config, directories: &Directories) -> io::Result<()> {
+fn convert(files: &impl FileSystem, config: &Config, directories: &Directories) -> io::Result<()> {
     let folder = config.member_dir().join(IMPORTING);
     if fs::read(folder.join(LOG_NOTE))? != log_note(config)? {
         return Err(io::Error::other("an earlier start began it; use the same directories"));
@@ -123,50 +117,36 @@ fn convert(config: &Config, directories: &Directories) -> io::Result<()> {
         revision_min: 0,
         standby: false,
     };
-    remove_if_present(&partial_store(config))?;
-    remove_if_present(&config.store_dir().join(VALUES_DIRECTORY))?;
-    let restored = import_store(config, &what, &start, &file).map_err(io::Error::other)?;
-    clear_logs(config)?;
-    create_log(config, directories, &start, &restored).map_err(io::Error::other)?;
+    files.remove(&partial_store(config))?;
+    files.remove(&config.store_dir().join(VALUES_DIRECTORY))?;
+    let restored = import_store(files, config, &what, &start, &file).map_err(io::Error::other)?;
+    clear_logs(files, config)?;
+    create_log(files, config, directories, &start, &restored).map_err(io::Error::other)?;
     let kept = config.member_dir().join(IMPORTED);
-    if kept.exists() {
-        fs::remove_dir_all(&kept)?;
-    }
-    fs::rename(folder, &kept)?;
+    files.remove(&kept)?;
+    files.rename(&folder, &kept)?;
     tracing::info!(
         revision = restored.revision,
         original = %kept.display(),
         "converted a data directory restored by etcdutl; the original may be deleted"
     );
-    sync(&config.member_dir())
+    Ok(())
 }
 
 /// Removes etcd's log and Raft snapshots, and the log of an interrupted conversion.
-fn clear_logs(config: &Config) -> io::Result<()> {
+fn clear_logs(files: &impl FileSystem, config: &Config) -> io::Result<()> {
     for folder in [&config.wal_dir, &default_wal_dir(&config.data_dir), &config.store_dir()] {
         let is_kept = |path: &Path| match *folder == config.store_dir() {
             true => path.extension() != Some("snap".as_ref()),
             false => path.ends_with("lock"),
         };
-        for path in files(folder)?.iter().filter(|path| !is_kept(path)) {
-            fs::remove_file(path)?;
-            sync(folder)?;
+        for path in files.files_in(folder)?.iter().filter(|path| !is_kept(path)) {
+            files.remove(path)?;
         }
     }
     Ok(())
 }
 
-fn remove_if_present(path: &Path) -> io::Result<()> {
-    match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
-}
-
 fn log_note(config: &Config) -> io::Result<Vec<u8>> {
     Ok(std::path::absolute(&config.wal_dir)?.into_os_string().into_encoded_bytes())
-}
-
-fn sync(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }

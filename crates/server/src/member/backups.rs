@@ -3,16 +3,24 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use jangada_entry::EntryBuilder;
 use jangada_etcd::etcd_file::{StoreState, test_restore};
 use jangada_kv::Command;
-use jangada_ops::TokioRuntime;
-use jangada_ops::backup::{Key, Location, Repository, Restorer, Schedule, Scratch, Subject};
+use jangada_ops::backup::{
+    BackupWitness, Key, Lineage, Location, Repository, Restorer, Schedule, Scratch, Subject,
+    TimelineId,
+};
+use jangada_ops::timestamp::unix_ms;
+use jangada_ops::{Cluster, Runtime, TokioRuntime};
 use jangada_store::{KvMember, Store};
 
 use crate::config::{Config, ConfigError};
+
+/// The pause before a member looks whether the store has got its timeline.
+const TIMELINE_RETRY: Duration = Duration::from_secs(5);
 
 /// Prepares access to the `location` of the flag `name`, with the key of the configuration.
 pub(super) fn open(
@@ -23,6 +31,37 @@ pub(super) fn open(
     let key = config.backup_key_file.as_deref().map(Key::read).transpose();
     let key = key.map_err(|error| ConfigError::unusable("backup-key-file", &error))?;
     Repository::open(location, key).map_err(|error| ConfigError::unusable(name, &error))
+}
+
+/// The locations that would show an earlier cluster.
+pub(super) fn witness(config: &Config) -> Result<BackupWitness, ConfigError> {
+    let scheduled = config.backup.iter().map(|backup| ("backup-url", &backup.location));
+    let external = config.external_backups.iter().map(|location| ("external-backup-url", location));
+    let repositories =
+        scheduled.chain(external).map(|(name, location)| open(config, name, location));
+    Ok(BackupWitness::new(repositories.collect::<Result<Vec<_>, _>>()?))
+}
+
+/// Gives the store a timeline unless it has one, as a schedule would. The snapshots that a timer
+/// saves then name it, and so can be told from those of another store with the same cluster ID.
+pub(super) async fn begin_timeline(api: KvMember) {
+    loop {
+        let expected = api.store().read().lineage();
+        let known = Lineage::decode(&expected);
+        if known.timeline.is_some() {
+            return;
+        }
+
+        let mut random = [0; 4];
+        if TokioRuntime.draw_secret(&mut random).is_ok() {
+            let (cluster, number) = (api.status().cluster_id, u32::from_le_bytes(random));
+            let lineage = Lineage::begin(TimelineId { cluster, number }, known.parent, unix_ms());
+            // The command has no effect if another member has come first.
+            let _ =
+                api.propose(Command::Lineage { expected, lineage: lineage.encode().into() }).await;
+        }
+        tokio::time::sleep(TIMELINE_RETRY).await;
+    }
 }
 
 pub(super) type StoreSchedule = Schedule<KvMember, StoreSubject, TokioRuntime>;

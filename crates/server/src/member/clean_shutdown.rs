@@ -7,11 +7,11 @@
 //! Invariants:
 //! 1. While the file contains the store's applied index, no later entry was ever applied.
 
-use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use jangada_ops::Startup;
+use jangada_ops::life_cycle::{FileSystem, LocalFiles};
 use jangada_raft::{Index, LogId};
 
 /// The file in the member's folder. It contains the applied index and its term, as text.
@@ -22,13 +22,14 @@ fn text(applied: LogId) -> String {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct CleanShutdown {
-    directory: PathBuf,
+pub(crate) struct CleanShutdown<F = LocalFiles> {
+    files: F,
+    path: PathBuf,
 }
 
-impl CleanShutdown {
-    pub(crate) fn in_directory(directory: &Path) -> CleanShutdown {
-        CleanShutdown { directory: directory.to_owned() }
+impl<F: FileSystem> CleanShutdown<F> {
+    pub(crate) fn in_directory(files: F, directory: &Path) -> CleanShutdown<F> {
+        CleanShutdown { files, path: directory.join(NAME) }
     }
 
     /// What a member with this applied state may lack. Without a log it has never served a request,
@@ -38,7 +39,7 @@ impl CleanShutdown {
         if !has_log && is_new {
             self.write(applied)?;
         }
-        let holds = match std::fs::read_to_string(self.path()) {
+        let holds = match self.read() {
             Ok(found) => found == text(applied),
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
             Err(error) => return Err(error),
@@ -52,31 +53,24 @@ impl CleanShutdown {
 
     /// The applied index at the recorded shutdown, if there is a record.
     pub(super) fn recorded_index(&self) -> Option<Index> {
-        let text = std::fs::read_to_string(self.path()).ok()?;
+        let text = self.read().ok()?;
         text.split_once(' ')?.0.parse().ok().map(Index)
     }
 
+    /// A record that a crash has cut short matches no index, and so counts as none.
     pub(crate) fn write(&self, applied: LogId) -> io::Result<()> {
-        let mut file = File::create(self.path())?;
-        file.write_all(text(applied).as_bytes())?;
-        file.sync_all()?;
-        self.sync()
+        self.remove()?;
+        self.files.create(&self.path, 0o600, &|out| out.write_all(text(applied).as_bytes()))
     }
 
     /// Removes the record durably. It must be called before anything more is applied (invariant 1).
     pub(super) fn remove(&self) -> io::Result<()> {
-        match std::fs::remove_file(self.path()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| self.sync()),
-        }
+        self.files.remove(&self.path)
     }
 
-    fn path(&self) -> PathBuf {
-        self.directory.join(NAME)
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        File::open(&self.directory)?.sync_all()
+    fn read(&self) -> io::Result<String> {
+        let mut text = String::new();
+        self.files.open(&self.path, 0)?.read_to_string(&mut text).map(|_| text)
     }
 }
 
@@ -93,7 +87,7 @@ mod tests {
     #[test]
     fn only_a_clean_shutdown_at_the_same_index_leaves_a_complete_store() {
         let folder = tempfile::tempdir().expect("a temporary directory");
-        let mark = CleanShutdown::in_directory(folder.path());
+        let mark = CleanShutdown::in_directory(LocalFiles, folder.path());
         let startup = |index, has_log| mark.startup(at(index), has_log).expect("it can be read");
         assert_eq!(startup(0, true), Startup::Crashed, "a log without a word about it");
         assert_eq!(startup(0, false), Startup::Joining);

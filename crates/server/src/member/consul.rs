@@ -72,7 +72,12 @@ impl ConsulFront {
         let resources = Resources { spawn, audit_log, metrics: own_metrics };
         let prober = Arc::new(NetworkProber::new(settings.clone()));
         let consul = Consul::new(api.clone(), settings, resources);
-        Ok(Some(ConsulFront { consul, prober, clients, acceptor: security::of_consul(config)? }))
+        Ok(Some(ConsulFront {
+            consul,
+            prober,
+            clients,
+            acceptor: security::of_http1_clients(config)?,
+        }))
     }
 
     /// Answers the members that repeat this one's failed probes while it leads.

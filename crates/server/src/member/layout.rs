@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use jangada_kv::VALUES_DIRECTORY;
+use jangada_ops::life_cycle::FileSystem;
 use jangada_wal::{FileDisk, Wal};
 
 use super::RunError;
@@ -58,19 +59,29 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
 /// that looks for these files then sees that the member has to be replaced.
 ///
 /// Does nothing if the log holds a term, a vote or an entry. Folders with other files stay.
-pub(super) fn remove_unused_files(config: &Config, log: &FileDisk) -> Result<(), RunError> {
+pub(super) fn remove_unused_files(
+    files: &impl FileSystem,
+    config: &Config,
+    log: &FileDisk,
+) -> Result<(), RunError> {
     if !jangada_wal::is_unused(log)? {
         return Ok(());
     }
     // The store holds only what the log has held.
-    std::fs::remove_file(config.store_file())?;
+    files.remove(&config.store_file())?;
     jangada_wal::remove_unused(log)?;
-    let inner_log = default_wal_dir(&config.data_dir);
-    let folders = [config.store_dir().join(VALUES_DIRECTORY), config.store_dir()];
-    folders.iter().try_for_each(std::fs::remove_dir)?;
-    for folder in [inner_log, config.member_dir()].iter().filter(|folder| folder.exists()) {
-        files(folder)?.iter().try_for_each(std::fs::remove_file)?;
-        std::fs::remove_dir(folder)?;
+
+    let remove_empty = |folder: &PathBuf| match files.list(folder)?.is_empty() {
+        true => files.remove(folder),
+        false => Err(std::io::ErrorKind::DirectoryNotEmpty.into()),
+    };
+    let store = [config.store_dir().join(VALUES_DIRECTORY), config.store_dir()];
+    store.iter().try_for_each(remove_empty)?;
+    for folder in [default_wal_dir(&config.data_dir), config.member_dir()] {
+        if files.exists(&folder)? {
+            files.files_in(&folder)?.iter().try_for_each(|file| files.remove(file))?;
+            remove_empty(&folder)?;
+        }
     }
     Ok(())
 }

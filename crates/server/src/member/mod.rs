@@ -12,11 +12,13 @@ mod backups;
 mod clean_shutdown;
 mod compaction;
 mod consul;
+mod first_start;
 mod forced;
 mod join;
 mod joining;
 mod layout;
 mod machine;
+mod process;
 mod restore;
 mod rollback;
 mod root_user;
@@ -24,6 +26,8 @@ mod security;
 mod serve;
 mod start;
 
+#[cfg(test)]
+mod power_cut_tests;
 #[cfg(test)]
 mod restore_tests;
 
@@ -39,9 +43,8 @@ use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
 use jangada_net::{MemberList, PeerListener, Security, TransportLimits};
 use jangada_ops::audit::AuditLog;
-use jangada_ops::joining::{
-    ExitCause, IfRemoved, Joiner, NextStep, OtherCluster, Start, StopCause,
-};
+use jangada_ops::joining::{ExitCause, Start, StopCause};
+use jangada_ops::life_cycle::{FileSystem, LocalFiles, Phase};
 use jangada_ops::traces::Tracer;
 use jangada_ops::{LocalMemberOptions, Metrics, Startup, TokioRuntime, broken, names};
 use jangada_raft::NodeId;
@@ -57,6 +60,8 @@ pub(crate) use clean_shutdown::CleanShutdown;
 use consul::ConsulFront;
 use join::JoinError;
 use joining::Outcome;
+pub use joining::{InitOffer, read_secret};
+use process::{Process, run_members};
 pub use restore::{Restoration, Restored, restore};
 pub use start::has_data;
 
@@ -85,6 +90,15 @@ pub enum RunError {
     /// The operating system refused a resource.
     #[error("the operating system refused a resource: {0}")]
     System(#[from] std::io::Error),
+}
+
+impl From<ExitCause> for RunError {
+    fn from(cause: ExitCause) -> RunError {
+        match cause {
+            ExitCause::Node(error) => RunError::Node(error),
+            ExitCause::Server(stop_cause) => RunError::MustStop(stop_cause),
+        }
+    }
 }
 
 /// The text of an error of the library. Its advice must suit any application, so this adds the
@@ -121,79 +135,18 @@ pub fn run(config: Config) -> Result<(), RunError> {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    let ended = run_members(config, audit_log.as_ref(), tracer.as_ref());
+    let ended = run_members(config, audit_log.clone(), tracer.clone());
     audit_log.inspect(AuditLog::close);
     tracer.inspect(Tracer::stop);
     ended
 }
 
-/// Runs one member after another. If a member is removed or outdated while its server is still
-/// declared, the server joins again as a new one.
-fn run_members(
-    mut config: Config,
-    audit_log: Option<&AuditLog>,
-    tracer: Option<&Tracer>,
-) -> Result<(), RunError> {
-    config.read_members_file()?;
-    let joiner = joining::joiner(&config, audit_log)?;
-    let mut other_cluster = None;
-    loop {
-        let joining = joiner.as_ref().map(|joiner| (joiner, other_cluster.take()));
-        let cause = match run_member(config.clone(), joining, audit_log.cloned(), tracer.cloned()) {
-            Ok(()) => {
-                tracing::info!("stopped");
-                return Ok(());
-            }
-            Err(RunError::Node(error)) => ExitCause::Node(error),
-            Err(RunError::MustStop(stop_cause)) => ExitCause::Server(stop_cause),
-            Err(error) => return Err(error),
-        };
-        let Some(joiner) = &joiner else { return exit(cause) };
-
-        // Only a server that is still declared moves its data, so an unreadable file moves none.
-        let file = config.read_members_file();
-        let is_declared = file.is_ok() && config.own().is_ok();
-        let if_removed = if is_declared { IfRemoved::Rejoin } else { IfRemoved::Exit };
-        match joiner.after_stop(&cause, if_removed) {
-            NextStep::StandBy(other) => other_cluster = Some(*other),
-            NextStep::Restart => {}
-            NextStep::Rejoin => joining::vacate(&config)?,
-            NextStep::Discard => joining::discard(&config)?,
-            NextStep::Exit => {
-                exit(cause)?;
-                return Ok(file?);
-            }
-        }
-    }
-}
-
-/// The result of a server that ends with its member.
-fn exit(cause: ExitCause) -> Result<(), RunError> {
-    let error = match cause {
-        ExitCause::Node(error) => RunError::Node(error),
-        ExitCause::Server(stop_cause) => RunError::MustStop(stop_cause),
-    };
-    match error {
-        // It has stopped as intended, so that is no error.
-        RunError::Node(NodeError::Ended(StopReason::Removed(_)))
-        | RunError::MustStop(StopCause::Removed(_)) => {
-            tracing::info!("the member has been permanently removed from the cluster");
-            eprintln!("jangada: {error}");
-            Ok(())
-        }
-        _ => Err(error),
-    }
-}
-
-/// `joining` is set if members join automatically. It has the other cluster if a split brain has
-/// stopped the last member.
-fn run_member(
-    mut config: Config,
-    joining: Option<(&Joiner, Option<OtherCluster>)>,
-    audit_log: Option<AuditLog>,
-    tracer: Option<Tracer>,
-) -> Result<(), RunError> {
-    let mut has_log = has_data(&config)?;
+/// Opens the ports and runs a member until it stops. A newcomer first finds out which that is.
+fn run_member(process: &Process, phase: &Phase) -> Result<(), RunError> {
+    let Process { joiner, directory, audit_log, tracer, .. } = process;
+    let mut config = process.config.clone();
+    let joins = config.joining.is_some();
+    let mut has_log = *phase == Phase::Member;
     if !has_log {
         config.discover()?;
     }
@@ -206,17 +159,8 @@ fn run_member(
     let root_password = config.root_password_file.as_deref().map(root_user::read_password);
     let root_password = root_password.transpose()?;
     let mut arranged = None;
-    if let Some((joiner, Some(other_cluster))) = &joining {
-        if !joining::stand_by(&config, &listeners, joiner, other_cluster)? {
-            return Ok(());
-        }
-        config.read_members_file()?;
-        // The operator may have moved the data away meanwhile.
-        has_log = has_data(&config)?;
-    }
-    let joiner = joining.map(|(joiner, _)| joiner);
-    if let Some(joiner) = joiner.filter(|_| !has_log) {
-        match joining::wait(&config, &listeners, joiner)? {
+    if joins && !has_log {
+        match joining::wait(&config, &listeners, joiner, directory)? {
             Outcome::Admitted(start, member_list) => arranged = Some((start, Some(member_list))),
             Outcome::Bootstrap(start) => arranged = Some((start, None)),
             Outcome::Restored => has_log = true,
@@ -230,7 +174,7 @@ fn run_member(
     config.check_restored()?;
     let (engine_options, index_limits) = engine_options(&config);
     if let Some(directories) = &existing {
-        rollback::resolve(&config, &directories.log, engine_options)?;
+        rollback::resolve(&LocalFiles, &config, &directories.log, engine_options)?;
     }
     let with_log = existing.as_ref().filter(|_| has_log);
     let record =
@@ -256,7 +200,7 @@ fn run_member(
     if has_log {
         machine::report_if_lost(&config.store_dir());
     }
-    config.create_store_dir()?;
+    LocalFiles.create_private_folder(&config.store_dir())?;
     let (machine, engine) =
         machine::open(&config.store_dir(), engine_options, store_metrics.clone(), others)?;
     let error_text = |error| ApiError::from(error).text();
@@ -264,20 +208,23 @@ fn run_member(
     let store = machine.reader().clone();
     start::check_restore(&config, &start, &store)?;
     start::check_owner(&config, start.member, &store)?;
-    let clean_shutdown = CleanShutdown::in_directory(&config.member_dir());
+    let clean_shutdown = CleanShutdown::in_directory(LocalFiles, &config.member_dir());
     let machine = machine.before_change(removal_of(clean_shutdown.clone()));
     names::learn(config.initial.members.iter().map(|member| (member.id.0, &*member.name)));
     names::learn(store.read().members().iter().map(|member| (member.id, &*member.name)));
     let peer_listeners = listeners.peer.drain(..).map(PeerListener::from).collect();
     let ids = (start.cluster, start.member);
     let security = Arc::clone(&peer_security);
+    let witnesses = first_start::witnesses(&config, &start, &store);
     let mut node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
     node.known_applied = clean_shutdown.recorded_index().unwrap_or_default();
-    node.visits = joiner.map(Joiner::visits);
+    node.witnesses = witnesses;
+    node.visits = joins.then(|| joiner.visits());
     let opened = jangada::raw::open(node, machine)?;
-    if let Some(handler) = joiner.map(Joiner::visit_handler) {
+    let (handle, handler) = (opened.handle(), joiner.visit_handler());
+    metrics.journal.get_or_init(|| Arc::clone(handler.journal()));
+    if joins {
         handler.host(ids.0, opened.handle());
-        metrics.journal.get_or_init(|| Arc::clone(handler.journal()));
         if config.force_new_cluster {
             handler.journal().record_force();
         }
@@ -295,18 +242,19 @@ fn run_member(
     let api = KvMember::new(member, store, TokioRuntime);
     let etcd_metrics = Arc::new(etcd_metrics(&config, Arc::clone(&metrics), store_metrics));
     let service = ApiService::new(api.clone(), settings(&config), etcd_metrics);
-    let service = service.with_audit_log(audit_log.clone()).with_tracer(tracer);
+    let service = service.with_audit_log(audit_log.clone()).with_tracer(tracer.clone());
     let client_runtime = jangada_listen::client_runtime(service.settings().limits.threads)?;
     let clients = client_runtime.handle().clone();
     let for_clients = (clients.clone(), &service.settings().limits);
     let outside = serve::ServeResources {
-        consul: ConsulFront::new(&config, &api, for_clients, audit_log, &metrics)?,
+        consul: ConsulFront::new(&config, &api, for_clients, audit_log.clone(), &metrics)?,
         listeners,
         acceptor,
         security,
         clients,
         clean_shutdown,
-        joiner: joiner.cloned(),
+        joiner: joiner.clone(),
+        directory: directory.clone(),
         backups,
         root_password,
     };
@@ -317,11 +265,14 @@ fn run_member(
     client_runtime.shutdown_background();
     runtime.shutdown_background();
     if let Err(RunError::Node(NodeError::Ended(StopReason::Wiped { .. }))) = ended
-        && let Err(error) = layout::remove_unused_files(&config, &directories.log)
+        && let Err(error) = layout::remove_unused_files(&LocalFiles, &config, &directories.log)
     {
         tracing::warn!(%error, "cannot remove the empty store and log of this rejected start");
     }
-    ended
+    match ended {
+        Err(RunError::Node(error)) => Err(ExitCause::of_stopped(error, &handle.status()).into()),
+        ended => ended,
+    }
 }
 
 /// Reads the record of the member's own state, before the library opens the member.
@@ -490,6 +441,7 @@ fn node_config(
         members: start.members,
         seeds: start.seeds,
         initial_cluster_state: start.initial_cluster_state,
+        witnesses: None,
         force_new_cluster: config.force_new_cluster,
         force_command: Some(forced::command()),
         known_applied: Default::default(),

@@ -9,8 +9,7 @@
 //! 2. No other process writes to the directories meanwhile. A marker file prevents a start until
 //!    the restore is complete.
 
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -18,6 +17,7 @@ use jangada::driver::AppliedState;
 use jangada::raw::Membership;
 use jangada_kv::{Import, ImportMetadata, Imported, REVISION_MAX};
 use jangada_ops::joining::Start;
+use jangada_ops::life_cycle::{FileSystem, LocalFiles};
 use jangada_raft::{Configuration, HardState, Index, LogId, Term};
 use jangada_wal::{Identity, LogReset, Options, Wal};
 
@@ -67,6 +67,14 @@ pub struct Restored {
 /// # Errors
 /// The file is corrupted, the flags omit this member, or the directory is not empty or not usable.
 pub fn restore(config: &Config, restoration: &Restoration) -> Result<Restored, SnapshotFileError> {
+    restore_on(&LocalFiles, config, restoration)
+}
+
+pub(super) fn restore_on(
+    files: &impl FileSystem,
+    config: &Config,
+    restoration: &Restoration,
+) -> Result<Restored, SnapshotFileError> {
     let start = start::first(config).map_err(SnapshotFileError::Config)?;
     check_empty(config)?;
     let check = if restoration.skip_hash_check { Check::Never } else { Check::Always };
@@ -74,27 +82,31 @@ pub fn restore(config: &Config, restoration: &Restoration) -> Result<Restored, S
     let directories = config.open_directories().map_err(SnapshotFileError::Config)?;
     // Another process may have written to the directories before they were locked.
     check_empty(config)?;
-    let guard = RestoreGuard::begin(config)?;
-    let restored = import_store(config, restoration, &start, &file).and_then(|restored| {
-        create_log(config, &directories, &start, &restored).map(|()| restored)
+
+    let marker = config.member_dir().join(RESTORING);
+    begin(files, config, &marker)?;
+    let restored = import_store(files, config, restoration, &start, &file).and_then(|restored| {
+        create_log(files, config, &directories, &start, &restored).map(|()| restored)
     });
     // The marker stays after a failure, or a server would start an empty cluster here.
     match restored {
-        Ok(_) => guard.end()?,
-        Err(_) => drop(clear(config)),
+        Ok(_) => files.remove(&marker).map_err(|error| io_at(&marker, error))?,
+        Err(_) => drop(clear(files, config)),
     }
     restored
 }
 
 /// Builds the store under a temporary name, and gives it the store's name once it is complete.
 pub(super) fn import_store(
+    files: &impl FileSystem,
     config: &Config,
     restoration: &Restoration,
     start: &Start,
     file: &SnapshotFile,
 ) -> Result<Restored, SnapshotFileError> {
     let store = partial_store(config);
-    let opened = config.create_store_dir().and_then(|()| jangada_kv::open_storage(&store));
+    let created = files.create_private_folder(&config.store_dir());
+    let opened = created.and_then(|()| jangada_kv::open_storage(&store));
     let storage = opened.map_err(|error| io_at(&store, error))?;
     let mut import = Import::begin(storage)?;
     let metadata = import_rows(&file.reader()?, &mut import)?;
@@ -120,9 +132,7 @@ pub(super) fn import_store(
     let rest =
         ImportMetadata { applied, record, compacted, standby: restoration.standby, ..metadata };
     let Imported { revision, rows, leases_recreated } = import.finish(rest)?;
-    let renamed = std::fs::rename(&store, config.store_file());
-    let synced = renamed.and_then(|()| File::open(config.store_dir())?.sync_all());
-    synced.map_err(|error| io_at(&store, error))?;
+    files.rename(&store, &config.store_file()).map_err(|error| io_at(&store, error))?;
     let cluster_id = ClusterId(start.cluster).restored(hash).0;
     Ok(Restored { member_id: start.member, cluster_id, revision, rows, leases_recreated })
 }
@@ -195,64 +205,36 @@ fn check_empty(config: &Config) -> Result<(), SnapshotFileError> {
     }
 }
 
+/// Whether this is the marker file, or its draft.
 fn is_marker(path: &Path) -> bool {
-    path.file_name() == Some(RESTORING.as_ref())
+    path.file_stem() == Some(RESTORING.as_ref())
 }
 
 /// Removes what a restore has created, except for the marker file.
-fn clear(config: &Config) -> Result<(), SnapshotFileError> {
+fn clear(files: &impl FileSystem, config: &Config) -> Result<(), SnapshotFileError> {
     let made = contents(config)?.into_iter();
     for path in made.filter(|path| !is_marker(path)) {
-        let removed = match path == config.store_dir() {
-            true => std::fs::remove_dir_all(&path),
-            false => std::fs::remove_file(&path),
-        };
-        removed.map_err(|error| io_at(&path, error))?;
+        // Any other folder is not the restore's, and may be all that is left of an earlier member.
+        if path.is_dir() && path != config.store_dir() {
+            return Err(SnapshotFileError::NotEmpty(path));
+        }
+        files.remove(&path).map_err(|error| io_at(&path, error))?;
     }
     Ok(())
 }
 
-/// A restore in progress, which has created its marker file (invariant 2).
-struct RestoreGuard {
-    folder: PathBuf,
-}
-
-impl RestoreGuard {
-    /// Creates the marker file, and removes the remains of an earlier restore.
-    fn begin(config: &Config) -> Result<RestoreGuard, SnapshotFileError> {
-        let guard = RestoreGuard { folder: config.member_dir() };
-        // The marker names the log directory, so that a later restore clears no other.
-        let log = real(&config.wal_dir);
-        let marked = File::create(guard.marker()).and_then(|mut marker| {
-            marker.write_all(log.as_os_str().as_encoded_bytes())?;
-            marker.sync_all()
-        });
-        if let Err(error) = marked {
-            drop(std::fs::remove_file(guard.marker()));
-            return Err(io_at(&guard.folder, error));
-        }
-        guard.sync()?;
-        clear(config)?;
-        Ok(guard)
-    }
-
-    fn marker(&self) -> PathBuf {
-        self.folder.join(RESTORING)
-    }
-
-    fn end(self) -> Result<(), SnapshotFileError> {
-        std::fs::remove_file(self.marker()).map_err(|error| io_at(&self.folder, error))?;
-        self.sync()
-    }
-
-    fn sync(&self) -> Result<(), SnapshotFileError> {
-        let synced = File::open(&self.folder).and_then(|folder| folder.sync_all());
-        synced.map_err(|error| io_at(&self.folder, error))
-    }
+/// Creates the `marker` file (invariant 2), and removes the remains of an earlier restore.
+fn begin(files: &impl FileSystem, config: &Config, marker: &Path) -> Result<(), SnapshotFileError> {
+    // The marker names the log directory, so that a later restore clears no other.
+    let log = real(&config.wal_dir);
+    let marked = files.replace(marker, log.as_os_str().as_encoded_bytes());
+    marked.map_err(|error| io_at(&config.member_dir(), error))?;
+    clear(files, config)
 }
 
 /// Creates the log that continues the imported store.
 pub(super) fn create_log(
+    files: &impl FileSystem,
     config: &Config,
     directories: &Directories,
     start: &Start,
@@ -270,6 +252,6 @@ pub(super) fn create_log(
     let reset = LogReset { log_id: APPLIED, configuration, hard_state, metadata: None };
     wal.reset_to_snapshot(&reset).map_err(|error| failed(&error))?;
     wal.record_newest();
-    let noted = CleanShutdown::in_directory(&config.member_dir()).write(APPLIED);
+    let noted = CleanShutdown::in_directory(files.clone(), &config.member_dir()).write(APPLIED);
     noted.map_err(|error| io_at(&config.member_dir(), error))
 }

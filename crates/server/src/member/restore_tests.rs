@@ -20,7 +20,7 @@ fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-struct Source {
+pub(super) struct Source {
     store: WriteHandle,
     applied: u64,
 }
@@ -31,7 +31,7 @@ impl Source {
         Source { store, applied: 0 }
     }
 
-    fn filled() -> Source {
+    pub(super) fn filled() -> Source {
         let mut source = Source::new();
         source.apply(Command::Lease(LeaseCommand::Grant { id: 77, ttl: 60 }));
         source.put("leased", "1", 77);
@@ -69,7 +69,7 @@ impl Source {
         self.store.end_batch(index, Bytes::new());
     }
 
-    fn save(&self, folder: &TempDir) -> PathBuf {
+    pub(super) fn save(&self, folder: &TempDir) -> PathBuf {
         let state = self.store.reader().export().expect("it is in memory");
         let exported = Exported { state, term: 1, members: Vec::new(), removed: vec![7, 0xf00] };
         let path = folder.path().join("snapshot.db");
@@ -109,7 +109,7 @@ fn restored(
     )
 }
 
-fn open(data: &Path) -> WriteHandle {
+pub(super) fn open(data: &Path) -> WriteHandle {
     let storage =
         jangada_kv::open_storage(&data.join("member/snap/db")).expect("the store is there");
     WriteHandle::open(Some(storage), Options::default()).expect("the store opens")

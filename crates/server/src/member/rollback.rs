@@ -10,19 +10,18 @@
 //! 2. The directory stays an overlay until the last newer file has been moved, so a start after a
 //!    crash goes on with the rollback.
 
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use jangada::driver::AppliedState;
 use jangada::identity::Boots;
 use jangada_kv::{EngineError, Options, VALUES_DIRECTORY};
+use jangada_ops::life_cycle::FileSystem;
 use jangada_raft::{Configuration, Index};
 use jangada_wal::{FileDisk, LastApplied, LogSummary, OpenError, Overlay};
 
 use super::{CleanShutdown, RunError, machine, open_record};
 use crate::config::{Config, ConfigError};
-use crate::etcd_file::log::files;
 
 /// What the copy's store holds.
 struct StoreSummary {
@@ -48,9 +47,14 @@ impl<E: Into<RunError>> From<E> for Refusal {
 
 /// Prepares the directories for an ordinary start, if they hold an overlay. Call it under their
 /// locks, before the store and the log are opened.
-pub(super) fn resolve(config: &Config, log: &FileDisk, options: Options) -> Result<(), RunError> {
+pub(super) fn resolve(
+    files: &impl FileSystem,
+    config: &Config,
+    log: &FileDisk,
+    options: Options,
+) -> Result<(), RunError> {
     let Some(overlay) = Overlay::find(log)? else { return Ok(()) };
-    let advice = match resolve_overlay(config, log, &overlay, options) {
+    let advice = match resolve_overlay(files, config, log, &overlay, options) {
         Ok(()) => return Ok(()),
         Err(Refusal::Failed(error)) => return Err(error),
         Err(Refusal::Unsure(reason)) => format!(
@@ -84,6 +88,7 @@ pub(super) fn warn_if_behind(clean_shutdown: &CleanShutdown, last: Index) {
 /// Keeps the newer log if the member has peers. A sole member rolls back to the copy if that is
 /// whole.
 fn resolve_overlay(
+    files: &impl FileSystem,
     config: &Config,
     log: &FileDisk,
     overlay: &Overlay,
@@ -110,7 +115,7 @@ fn resolve_overlay(
             if config.force_new_cluster {
                 record.update(|state| state.was_forced = true)?;
             }
-            return Ok(keep_newer_log(config, log, options)?);
+            return Ok(keep_newer_log(files, config, log, options)?);
         }
         Ok(newer) if newer.is_whole => Some(newer),
         // An interrupted rollback has moved the segments.
@@ -120,7 +125,7 @@ fn resolve_overlay(
         }
     };
     jangada_kv::request_verification(&config.store_file())?;
-    let store = summarise_store(config, options)?;
+    let store = summarise_store(files, config, options)?;
     let last_applied = store.as_ref().map(|store| store.last_applied.clone()).unwrap_or_default();
     let older = overlay.older_log(log, &last_applied).map_err(corrupt_log)?;
     if !is_alone(&older.configuration) {
@@ -128,11 +133,11 @@ fn resolve_overlay(
     }
     check_copy(&older, newer.as_ref(), store.as_ref())?;
     // The copy of a running member has no record of a shutdown, so the later one has stayed.
-    let clean_shutdown = CleanShutdown::in_directory(&config.member_dir());
+    let clean_shutdown = CleanShutdown::in_directory(files.clone(), &config.member_dir());
     if clean_shutdown.recorded_index().is_some_and(|index| index > older.last.index) {
         clean_shutdown.remove()?;
     }
-    Ok(set_aside(config, overlay, store.ok())?)
+    Ok(set_aside(files, config, overlay, store.ok())?)
 }
 
 /// Describes an error in the copy's log, whose own text would give advice that does not fit a copy.
@@ -171,10 +176,11 @@ fn check_copy(
 
 /// Opens the store to see what it holds. The inner error means that the store is corrupt.
 fn summarise_store(
+    files: &impl FileSystem,
     config: &Config,
     options: Options,
 ) -> Result<Result<StoreSummary, EngineError>, RunError> {
-    config.create_store_dir()?;
+    files.create_private_folder(&config.store_dir())?;
     let store = match machine::open_store(&config.store_file(), options) {
         Err(error) if error.is_corruption() => return Ok(Err(error)),
         opened => opened?,
@@ -189,7 +195,12 @@ fn summarise_store(
 
 /// Continues with the newer log, because the other members rely on the votes and acknowledgements
 /// in it. The log's recovery treats any part that the copy has overwritten as corruption.
-fn keep_newer_log(config: &Config, log: &FileDisk, options: Options) -> Result<(), RunError> {
+fn keep_newer_log(
+    files: &impl FileSystem,
+    config: &Config,
+    log: &FileDisk,
+    options: Options,
+) -> Result<(), RunError> {
     tracing::warn!(
         directory = %config.data_dir.display(),
         "an older copy of the data directory was copied over it; this member has peers, so it \
@@ -197,7 +208,7 @@ fn keep_newer_log(config: &Config, log: &FileDisk, options: Options) -> Result<(
          all members, move their directories away, and then restore a snapshot or the copies"
     );
     // The ordinary start sets a corrupt store aside.
-    let Ok(store) = summarise_store(config, options)? else { return Ok(()) };
+    let Ok(store) = summarise_store(files, config, options)? else { return Ok(()) };
     let opened = jangada_wal::configuration_at(log, &store.last_applied);
     if let Err(OpenError::Missing { .. }) = opened {
         let aside = jangada_kv::rename_corrupt_file(&config.store_file())?;
@@ -211,13 +222,18 @@ fn keep_newer_log(config: &Config, log: &FileDisk, options: Options) -> Result<(
 }
 
 /// Moves the newer files away, and a corrupt store if `store` is `None`.
-fn set_aside(config: &Config, overlay: &Overlay, store: Option<StoreSummary>) -> io::Result<()> {
+fn set_aside(
+    files: &impl FileSystem,
+    config: &Config,
+    overlay: &Overlay,
+    store: Option<StoreSummary>,
+) -> io::Result<()> {
     match store {
         // The store would delete the files that it does not use.
         Some(StoreSummary { segments, .. }) => {
-            let mut unused = files(&config.store_dir().join(VALUES_DIRECTORY))?;
+            let mut unused = files.files_in(&config.store_dir().join(VALUES_DIRECTORY))?;
             unused.retain(|path| !segments.iter().any(|name| path.ends_with(name)));
-            move_files(&unused, &free_folder(&config.store_dir()))?;
+            files.move_into(&unused, &free_folder(&config.store_dir()))?;
         }
         None => {
             let aside = jangada_kv::rename_corrupt_file(&config.store_file())?;
@@ -229,7 +245,7 @@ fn set_aside(config: &Config, overlay: &Overlay, store: Option<StoreSummary>) ->
     }
     let aside = free_folder(&config.wal_dir);
     let newer: Vec<_> = overlay.newer_files.iter().map(|name| config.wal_dir.join(name)).collect();
-    move_files(&newer, &aside)?;
+    files.move_into(&newer, &aside)?;
     tracing::warn!(
         directory = %config.data_dir.display(),
         aside = %aside.display(),
@@ -237,21 +253,6 @@ fn set_aside(config: &Config, overlay: &Overlay, store: Option<StoreSummary>) ->
          state, without the later writes; set the newer files aside; their revisions will be used \
          again, so restart the clients"
     );
-    Ok(())
-}
-
-/// Moves files into `folder`, each durably before the next (invariant 2).
-fn move_files(paths: &[PathBuf], folder: &Path) -> io::Result<()> {
-    let sync = |folder: &Path| File::open(folder)?.sync_all();
-    for path in paths {
-        if !folder.exists() {
-            fs::create_dir(folder)?;
-            folder.parent().map_or(Ok(()), sync)?;
-        }
-        fs::rename(path, folder.join(path.file_name().expect("a file has a name")))?;
-        sync(folder)?;
-        path.parent().map_or(Ok(()), sync)?;
-    }
     Ok(())
 }
 

@@ -106,8 +106,8 @@ pub(super) fn of_clients(config: &Config) -> Result<Option<Arc<Handshakes>>, Con
     client_acceptor(config, &CLIENT_PROTOCOLS)
 }
 
-/// The same for the ports of Consul's API, which speaks only HTTP/1.1.
-pub(super) fn of_consul(config: &Config) -> Result<Option<Arc<Handshakes>>, ConfigError> {
+/// The same for a front that speaks only HTTP/1.1, such as Consul's.
+pub(super) fn of_http1_clients(config: &Config) -> Result<Option<Arc<Handshakes>>, ConfigError> {
     client_acceptor(config, &[b"http/1.1"])
 }
 

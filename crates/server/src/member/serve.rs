@@ -21,7 +21,8 @@ use jangada_kv::{Command, EngineThread};
 use jangada_listen::{Security, Server};
 use jangada_net::Security as PeerSecurity;
 use jangada_ops::backup::Repository;
-use jangada_ops::joining::{Joiner, forget_joined_members, reconciler};
+use jangada_ops::joining::{Joiner, answer_init_file, forget_joined_members, reconciler};
+use jangada_ops::life_cycle::DataDirectory;
 use jangada_ops::{
     BackgroundTask, Cluster, LeaderCallRouter, Monitored, Signals, Spawn, Startup, TokioRuntime,
     cluster_tasks,
@@ -35,7 +36,7 @@ use tokio::task::{JoinHandle, spawn_local};
 use super::consul::{self, ConsulFront};
 use super::joining::{follow_file, wait_until_shared};
 use super::security::certificate_files;
-use super::{CleanShutdown, RunError, backups, compaction, root_user, texts};
+use super::{CleanShutdown, RunError, backups, compaction, first_start, root_user, texts};
 use crate::config::{Config, Listener, Listeners, MemberId, Scheme};
 
 /// The exit status after a second signal, when requests in flight were not completed.
@@ -52,8 +53,8 @@ pub(super) struct ServeResources {
     /// The runtime that serves clients.
     pub(super) clients: Runtime,
     pub(super) clean_shutdown: CleanShutdown,
-    /// Set if members join by themselves.
-    pub(super) joiner: Option<Joiner>,
+    pub(super) joiner: Joiner,
+    pub(super) directory: DataDirectory,
     /// Where scheduled backups go.
     pub(super) backups: Option<Repository>,
     /// The password of root, if this member enables authentication.
@@ -72,7 +73,9 @@ pub(super) async fn serve(
     let (handle, record) = (opened.handle(), opened.record());
     let election_timeout = config.election_timeout;
     let ServeResources { listeners, acceptor, security, clients, clean_shutdown, .. } = resources;
-    let ServeResources { joiner, backups, root_password, consul, .. } = resources;
+    let ServeResources { joiner, directory, backups, root_password, consul, .. } = resources;
+    let (server, joiner) = (joiner.clone(), config.joining.is_some().then_some(joiner));
+    let witness = backups::witness(&config)?;
     // Whoever has had a response may stop the member, and expects an orderly shutdown.
     let mut signals = Signals::open()?;
     wake_watches_on(&api, clients.clone());
@@ -86,6 +89,8 @@ pub(super) async fn serve(
     );
     let (mut background, reconciler) = spawn_cluster_tasks(&api, joiner.clone(), consul.as_ref());
     background.extend(joiner.iter().map(|joiner| spawn_local(follow_file(&config, joiner))));
+    let orders = answer_init_file(config.data_dir.clone(), Arc::clone(server.visit_handler()));
+    background.push(spawn_local(orders));
     let mut member = spawn_local(opened.run());
     background.extend(spawn_tasks(&config, &api, service.settings().has_page(), security)?);
     let backups = backups::schedule(&config, &api, backups).map(Rc::new);
@@ -97,8 +102,12 @@ pub(super) async fn serve(
     }
     let watched = api.clone();
     let watching = async {
-        let Some(joiner) = &joiner else { return std::future::pending().await };
-        joiner.watch(&watched).await
+        match &joiner {
+            Some(joiner) => joiner.watch(&watched).await,
+            None => {
+                match first_start::watch(&config, (&server, &directory), &handle, &witness).await {}
+            }
+        }
     };
     let serving = async {
         if let Some(joiner) = &joiner {
@@ -121,7 +130,11 @@ pub(super) async fn serve(
                 service.client_limiter(),
             )?);
         }
-        publish(api.clone(), config, record).await;
+        publish(api.clone(), config.clone(), record).await;
+        server.visit_handler().set_serving();
+        if config.external_backups.is_some() {
+            backups::begin_timeline(api.clone()).await;
+        }
         std::future::pending::<Result<Infallible, RunError>>().await
     };
     let (ended, stop_cause) = tokio::select! {
@@ -267,14 +280,9 @@ pub(super) fn security_of(
     listener: &Listener,
     acceptor: Option<Arc<Handshakes>>,
 ) -> io::Result<Security> {
-    let Listener { url, socket, also } = listener;
+    let Listener { url, socket, .. } = listener;
     let address = socket.local_addr()?.as_socket().map_or(url.authority(), |tcp| tcp.to_string());
-    let schemes = [Some(url.scheme()), *also];
-    let security = match acceptor.filter(|_| schemes.contains(&Some(Scheme::Https))) {
-        None => Security::Plain,
-        Some(acceptor) if schemes.contains(&Some(Scheme::Http)) => Security::Either(acceptor),
-        Some(acceptor) => Security::Tls(acceptor),
-    };
+    let security = security_for(listener, acceptor);
     if !matches!(security, Security::Plain) {
         tracing::info!(address, "serving client traffic securely");
     }
@@ -282,6 +290,16 @@ pub(super) fn security_of(
         tracing::info!(address, "serving client traffic insecurely; this is strongly discouraged!");
     }
     Ok(security)
+}
+
+/// Whether a listener uses TLS.
+pub(super) fn security_for(listener: &Listener, acceptor: Option<Arc<Handshakes>>) -> Security {
+    let schemes = [Some(listener.url.scheme()), listener.also];
+    match acceptor.filter(|_| schemes.contains(&Some(Scheme::Https))) {
+        None => Security::Plain,
+        Some(acceptor) if schemes.contains(&Some(Scheme::Http)) => Security::Either(acceptor),
+        Some(acceptor) => Security::Tls(acceptor),
+    }
 }
 
 /// Transfers leadership to spare clients an election. It waits for at most an election timeout.

@@ -6,6 +6,7 @@ use std::path::Path;
 use jangada::raw::{InitialClusterState, MemberAddress};
 use jangada_kv::ReadHandle;
 use jangada_ops::joining::Start;
+use jangada_ops::life_cycle::LocalFiles;
 use jangada_raft::{Configuration, LogId, NodeId};
 use jangada_wal::{FileDisk, Identity, LastApplied, Options, Wal};
 
@@ -128,7 +129,7 @@ pub(super) fn check_restore(
 /// # Errors
 /// The data cannot be read or converted.
 pub fn has_data(config: &Config) -> Result<bool, RunError> {
-    super::adopt::adopt(config)?;
+    super::adopt::adopt(&LocalFiles, config)?;
     super::layout::check(config)?;
     has_log(config)
 }

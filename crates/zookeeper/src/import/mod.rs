@@ -14,7 +14,6 @@
 //! the move is committed (`fence.rs`).
 
 mod fence;
-mod file_system;
 mod log;
 #[cfg(test)]
 mod tests;
@@ -22,8 +21,8 @@ mod tests;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-pub use file_system::{Content, FileKind, FileSystem, LocalFiles};
 use jangada_ops::backup::RestorePlan;
+pub(crate) use jangada_ops::life_cycle::{FileKind, FileSystem, LocalFiles};
 
 use crate::state::{FirstTree, Origin, Password, Position};
 use crate::tree::image::{self, Loaded};

@@ -4,6 +4,7 @@
 //! that have answered. These *initial members* all start with the same configuration, so Raft
 //! itself demands a majority of them.
 //!
+//! An empty cluster needs the answers of all participants. A move or a restore needs a majority.
 //! For example, servers 1 and 2 start on ZooKeeper's files, which end at the zxids 5 and 7 of one
 //! epoch. Server 3 is down.
 //!

@@ -10,11 +10,11 @@
 //! | `hand-back` | locked while `--hand-back` runs (`hand_back.rs`) |
 
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::DirBuilderExt;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use jangada_ops::joining::{Admission, holds_data};
+use jangada_ops::life_cycle::{DataDirectory, FileSystem, LocalFiles};
 use jangada_wal::{FileDisk, Wal};
 use serde::{Deserialize, Serialize};
 
@@ -83,7 +83,7 @@ impl Folder {
         let path = log_dir.join("jangada");
         let create_lock = || {
             fs::create_dir_all(log_dir)?;
-            create_private(&path)?;
+            LocalFiles.create_private_folder(&path)?;
             File::create(path.join("lock"))
         };
         let unusable = |problem| RunError::Folder { path: path.clone(), problem };
@@ -111,7 +111,7 @@ impl Folder {
             }
             // No member's data can be found there. A link dangles if its target was moved here.
             _ if link.is_symlink() => fs::remove_file(&link)?,
-            _ => remove(&link)?,
+            _ => LocalFiles.remove(&link)?,
         }
         fs::create_dir_all(data_dir)?;
         std::os::unix::fs::symlink(own, link)
@@ -125,9 +125,9 @@ impl Folder {
         self.member().join("log")
     }
 
-    /// Whether the data of a removed member has been set aside here.
-    pub(crate) fn has_former_data(&self) -> bool {
-        self.former().exists()
+    /// The folder as the life cycle sees it, which moves and deletes `member`.
+    pub(crate) fn directory(&self) -> DataDirectory {
+        DataDirectory::new(LocalFiles, &self.path, &self.log())
     }
 
     /// Reads this server's identity; `None` for a newcomer.
@@ -171,65 +171,17 @@ impl Folder {
 
     /// Replaces the identity atomically and durably.
     pub(crate) fn save(&self, identity: &Identity) -> Result<(), RunError> {
-        let path = self.identity_path();
-        let new = self.member().join("identity.new");
         let save = || {
-            create_private(&self.member())?;
-            let mut file = File::create(&new)?;
-            file.write_all(&serde_json::to_vec_pretty(identity)?)?;
-            file.sync_all()?;
-            fs::rename(&new, path)?;
-            // `member`, `jangada` and its parent may each have a new entry.
-            self.member().ancestors().take(3).try_for_each(sync)
+            LocalFiles.create_private_folder(&self.member())?;
+            LocalFiles.replace(&self.identity_path(), &serde_json::to_vec_pretty(identity)?)
         };
         save().map_err(|error: io::Error| self.unusable(error))
     }
 
-    /// Makes this server a newcomer. If its log holds data, `member` is renamed to `member.former`,
-    /// and any older `member.former` is deleted.
-    pub(crate) fn vacate(&self) -> Result<(), RunError> {
+    /// Whether the member's log has an entry, a term or a vote.
+    pub(crate) fn holds_data(&self) -> Result<bool, RunError> {
         let log = FileDisk::read_only(self.log()).map_err(|error| self.unusable(error))?;
-        if holds_data(&log).map_err(|error| self.unusable(error))? {
-            self.rename_member(&self.former())
-        } else {
-            self.discard()
-        }
-    }
-
-    /// Makes this server a newcomer whose data is all in ZooKeeper's files, so that nothing here
-    /// keeps it from bootstrapping a cluster.
-    pub(crate) fn retire(&self) -> Result<(), RunError> {
-        let retired = self.path.join("member.handed-back");
-        // `member.former` would prevent a bootstrap, so it is kept inside the retired directory.
-        if self.has_former_data() {
-            let kept = self.member().join(FORMER);
-            fs::rename(self.former(), kept).map_err(|error| self.unusable(error))?;
-        }
-        self.rename_member(&retired)
-    }
-
-    /// Durably renames `member` to `path`, and deletes what was there.
-    fn rename_member(&self, path: &Path) -> Result<(), RunError> {
-        let rename = || {
-            remove(path)?;
-            fs::rename(self.member(), path)?;
-            sync(&self.path)
-        };
-        rename().map_err(|error| self.unusable(error))
-    }
-
-    /// Deletes the files of a member that has no entries. The folder is renamed first, so that a
-    /// crash cannot leave half of the files in `member`.
-    pub(crate) fn discard(&self) -> Result<(), RunError> {
-        let unused = self.path.join("member.unused");
-        let discard = || {
-            remove(&unused)?;
-            if self.member().exists() {
-                fs::rename(self.member(), &unused)?;
-            }
-            remove(&unused)
-        };
-        discard().map_err(|error| self.unusable(error))
+        holds_data(&log).map_err(|error| self.unusable(error))
     }
 
     /// Returns the error that reports `problem` with this folder.
@@ -241,26 +193,9 @@ impl Folder {
         self.path.join(MEMBER)
     }
 
-    fn former(&self) -> PathBuf {
-        self.path.join(FORMER)
-    }
-
     fn identity_path(&self) -> PathBuf {
         self.member().join("identity.json")
     }
-}
-
-/// Creates a folder that only its owner can read, unless the folder exists.
-fn create_private(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().mode(0o700).recursive(true).create(path)
-}
-
-fn remove(folder: &Path) -> io::Result<()> {
-    if folder.exists() { fs::remove_dir_all(folder) } else { Ok(()) }
-}
-
-fn sync(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
 }
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ use jangada_net::MemberList;
 use jangada_net::visit::Credentials;
 use jangada_ops::audit::AuditLog;
 use jangada_ops::joining::{
-    BootstrapQuorum, ClientProbe, Declaration, Declared, Joiner, Journal, Policy, Start,
-    TcpVisitTransport, VisitHandler, VisitResponse, VisitTransport,
+    BootstrapQuorum, Declaration, Declared, Joiner, Journal, Policy, Start, TcpVisitTransport,
+    VisitHandler, VisitResponse, VisitTransport,
 };
 use jangada_ops::{Runtime, TokioRuntime};
 use jangada_tls::{Acceptor, Dialer, DialerSettings, Handshakes, PeerSecurity, Protocol, Trust};
@@ -32,14 +32,15 @@ const WORD_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most bytes of a word's answer that are read, in case another program has the port.
 const ANSWER_BYTES_MAX: u64 = 4096;
 
-/// A majority bootstraps a cluster, as in ZooKeeper. A server's own line only says where it
-/// listens, and a reconfig must not wait for the members to be healthy for a while.
+/// A majority moves or restores an ensemble, and as in ZooKeeper a first start needs no order. A
+/// server's own line only says where it listens, and a reconfig must not wait for the members to be
+/// healthy for a while.
 pub const POLICY: Policy = Policy {
     bootstrap_quorum: BootstrapQuorum::Majority,
+    needs_init: false,
     knows_own_address: false,
     is_strict: false,
     member_id: |server, random| super::member_id(id_of(&server.name).unwrap_or(0), random),
-    first_start: "create an empty file 'initialize' beside myid on each server",
     guide: "docs/zookeeper/guide.md",
 };
 
@@ -157,23 +158,12 @@ impl<S: VisitTransport, R: Runtime> Servers<S, R> {
 }
 
 fn visit_transport(config: &Config, security: &Arc<PeerSecurity>) -> TcpVisitTransport {
-    let own_port = config.client_address.as_ref().map(|(_, port)| *port);
-    let probe: ClientProbe = Arc::new(move |server| serves_clients(server, own_port));
     TcpVisitTransport {
         credentials: Credentials::new(Some(security.clone()), &config.secret.0),
         needs_tls: false,
         // TLS proves nothing here, because clients and servers often share their authority.
         admits_only_servers: !config.secret.0.is_empty(),
-        client_probe: Some(probe),
     }
-}
-
-/// Whether a ZooKeeper, or a standalone Jangada, serves clients on the host of `server`. If its
-/// line has no port for clients, it probably has the same as this server.
-fn serves_clients(server: &Declared, own_port: Option<u16>) -> bool {
-    let Ok(Server { host, client, .. }) = server.details.parse() else { return false };
-    let port = client.map(|(_, port)| port).or(own_port);
-    port.is_some_and(|port| mode_of(&format!("{host}:{port}")).is_ok())
 }
 
 /// Asks the server at `address` for its role, such as `leader`. Blocks for up to some seconds.

@@ -10,7 +10,7 @@ use jangada_sim::run::explore::SHRINK_RUNS_MAX;
 use jangada_sim::{FaultPlan, Scenario, Seed};
 use jangada_sim_backups::BackupsScenario;
 use jangada_sim_etcd::WORLDS;
-use jangada_sim_joining::{EnsembleScenario, JoiningScenario, MoveScenario};
+use jangada_sim_joining::{EnsembleScenario, FirstStartScenario, JoiningScenario, MoveScenario};
 use jangada_sim_sharded::ShardedScenario;
 use jangada_sim_zookeeper::ZooKeeperScenario;
 
@@ -144,8 +144,9 @@ impl Sweep {
 
     /// All worlds, in the order in which a seed runs them.
     pub(crate) fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
-        let others: [&dyn Scenario; 6] = [
+        let others: [&dyn Scenario; 7] = [
             &JoiningScenario,
+            &FirstStartScenario,
             &EnsembleScenario,
             &MoveScenario,
             &BackupsScenario,

@@ -12,7 +12,8 @@ use jangada_zookeeper::{ImportError, RunError};
 
 use super::zookeeper::{Damage, ZooKeeper};
 use crate::seat::TreeMember;
-use crate::world::{File, Server, Volume, World};
+use crate::volume::Volume;
+use crate::world::{File, Server, World};
 
 /// How long the operator waits while faults go on, and then without any.
 const PATIENCE: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(90));
@@ -96,7 +97,7 @@ impl Operator {
     async fn replace_servers(&self) {
         let mut zookeeper = ZooKeeper::new(self.size);
         let listed = (1..=self.size).filter(|_| self.size > 1).map(|name| (name, name));
-        let file = File { list: listed.collect(), version: 0 };
+        let file = File::of(listed.collect());
         let is_together = one_in(2);
         for machine in self.in_any_order() {
             if !is_together {

@@ -9,6 +9,7 @@ use bytes::{BufMut, Bytes};
 use futures_util::future::{FutureExt, join};
 use jangada_listen::{Limiter, Limits};
 use jangada_ops::joining::{ExitCause, IfRemoved, LocalData};
+use jangada_ops::life_cycle::{self, Ending, Found, Phase};
 use jangada_ops::{Cluster, Runtime};
 use jangada_sim::runtime::SimClock;
 use jangada_sim::runtime::executor::{Spawner, first, random, sleep, sleep_between};
@@ -48,12 +49,49 @@ pub(crate) async fn run(world: &Rc<World>, spawner: Spawner) {
         world.checks.count("crashes in a directory");
     };
     let exited = async {
-        if let Err(error) = Box::pin(server.live()).await {
-            tracing::error!("{error}");
-            server.seat(|seat| seat.error = Some(error));
+        match server.base.process.live(&server).await {
+            // The power has failed within the server's own directory.
+            Ok(()) | Err(RunError::System(_)) => {}
+            Err(error) => {
+                tracing::error!("{error}");
+                server.seat(|seat| seat.error = Some(error));
+            }
         }
     };
     first(crashed, exited).await;
+}
+
+impl life_cycle::Server for &Server {
+    type Error = RunError;
+
+    fn look(&mut self) -> Result<Found, RunError> {
+        Ok(match self.identity() {
+            Some(identity) if identity.is_retired(&self.files)? => Found::Retired,
+            Some(_) => Found::Member,
+            None => Found::Nothing,
+        })
+    }
+
+    fn holds_data(&mut self) -> Result<bool, RunError> {
+        Ok(self.base.process.holds_data())
+    }
+
+    fn if_removed(&mut self) -> IfRemoved {
+        IfRemoved::Rejoin
+    }
+
+    async fn run(&mut self, phase: Phase) -> Result<Ending, RunError> {
+        let process = &self.base.process;
+        let (identity, tree) = match (phase, self.identity()) {
+            (Phase::Blocked(blocker), _) => return Ok(process.wait_out(&blocker).await),
+            (_, Some(identity)) => (identity, None),
+            (_, None) => self.join().await?,
+        };
+        let cause = self.run_member(&identity, tree).await;
+        tracing::info!("the member ends: {cause:?}");
+        process.close_files(&cause);
+        Ok(Ending::Member(cause))
+    }
 }
 
 impl Server {
@@ -62,33 +100,15 @@ impl Server {
         world.at(*machine, |server| act(&mut server.seat))
     }
 
-    async fn live(&self) -> Result<(), RunError> {
-        let process @ Process { world, machine, .. } = &self.base.process;
-        loop {
-            let (identity, tree) = match process.data().and(self.seat(|it| it.identity.clone())) {
-                Some(identity) if !identity.is_retired(&self.files)? => (identity, None),
-                Some(_) => {
-                    world.at(*machine, |server| server.volume = Default::default());
-                    continue;
-                }
-                None => self.join().await?,
-            };
-            let cause = self.run_member(&identity, tree).await;
-            tracing::info!("the member ends: {cause:?}");
-            process.close_files();
-            if !process.after_stop(&cause, IfRemoved::Rejoin).await {
-                return Ok(());
-            }
-        }
+    /// The identity of the member whose files are in their place.
+    fn identity(&self) -> Option<Identity> {
+        self.base.process.look().and(self.seat(|seat| seat.identity.clone()))
     }
 
     async fn join(&self) -> Result<(Identity, Option<FirstTree>), RunError> {
-        let process @ Process { world, machine, .. } = &self.base.process;
-        let local_data = || LocalData {
-            has_old_data: world.at(*machine, |server| server.volume.has_former),
-            never_starts_empty: self.files.is_fenced(),
-            ..LocalData::default()
-        };
+        let process = &self.base.process;
+        let local_data =
+            || LocalData { never_starts_empty: self.files.is_fenced(), ..process.local_data() };
         let (identity, tree) =
             arrive(&self.base.servers, &self.file, &self.files, local_data).await?;
         process.create(Data::new(identity.admission.members.clone(), Some(identity.terms.clone())));

@@ -34,7 +34,7 @@ pub use crate::exit_reason::ExitReason;
 pub use clock::SimClock;
 pub use endpoint::{Endpoint, EndpointStart, PeerSettings};
 pub use log_thread::{LogThread, Turn};
-pub use start::{Found, Recovery, Settings, recover};
+pub use start::{Found, INITIAL_MEMBERS, Recovery, Settings, recover};
 pub(crate) use start::{open_log, open_record};
 pub use transport::Notice;
 pub use transports::{Arrival, Dismissal, News, Transports};

@@ -9,12 +9,15 @@ use jangada::host::{GroupsStart, Host, HostStart, StartedHost};
 use jangada::identity::{
     Boots, Force, LogStatus, OwnAddresses, StateRecord, force_single_member, own_list_entry,
 };
-use jangada::raw::{Options, StateMachine};
+use jangada::raw::{Options, StateMachine, Witnesses};
 use jangada_raft::{Configuration, NodeId};
 use jangada_wal::{Identity, LastApplied, OpenError, Recovered, Wal};
 
 use super::{ExitReason, LogThread};
 use crate::disk::DiskHandle;
+
+/// The witnesses in a world in which no other cluster could dial a member at its first start.
+pub const INITIAL_MEMBERS: Witnesses = Witnesses { listen_us: 0, needs_consent: false };
 
 /// What a process is started with.
 #[derive(Clone, Debug)]
@@ -23,6 +26,8 @@ pub struct Settings {
     pub identity: Identity,
     /// The configuration with which a new log begins.
     pub first: Configuration,
+    /// Whom the member asks before it begins an empty cluster.
+    pub witnesses: Option<Witnesses>,
     /// The member's own addresses.
     pub addresses: Vec<String>,
     /// Whether the member becomes the only voter.
@@ -67,7 +72,7 @@ pub struct Recovery {
     /// The number of starts on this disk; `None` if the disk was too full to count this one.
     pub boots: Option<Boots>,
     /// `None` once the host has started.
-    start: Option<(Now, MemberStart)>,
+    start: Option<(Now, MemberStart, Option<Witnesses>)>,
 }
 
 impl std::fmt::Debug for Recovery {
@@ -137,7 +142,7 @@ pub fn recover(
         options: settings.member,
         seed: settings.seed,
     };
-    let start = Some((settings.now, start));
+    let start = Some((settings.now, start, settings.witnesses));
     Ok(Recovery { log, recovered, metadata, record, own, boots, start })
 }
 
@@ -154,9 +159,10 @@ impl Recovery {
         machine: M,
         groups: Option<GroupsStart>,
     ) -> Result<StartedHost<M>, ExitReason> {
-        let (now, start) = self.start.take().expect("a process starts one host");
+        let (now, start, witnesses) = self.start.take().expect("a process starts one host");
         let (root_group, boot_id) = (start.group, start.boot_id);
         let root = Member::new(now, start, machine)?;
+        let root = root.asking(witnesses).counting_from(self.boot_count());
         Ok(Host::start(HostStart { root, root_group, boot_id, groups })?)
     }
 

@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::{join, join_all};
 use jangada::driver::PeerRejection;
 use jangada_net::handshake::{
-    Advertised, DialStart, Identity, PeerIdentity, PeerKey, Refusal, RefusalCode,
+    Advertised, Claim, DialStart, Identity, PeerIdentity, PeerKey, Refusal, RefusalCode,
 };
 use jangada_net::session::{HandshakeOutcome, Incoming, Outgoing, SendQueue};
 use jangada_net::{
@@ -341,8 +341,8 @@ impl Transport {
             session.buffer().extend_from_slice(&bytes);
             while let Some(frame) = session.next_message().expect("every message can be decoded") {
                 let message = frame.message.expect("every message is valid");
-                let received = TransportEvent::Received { from, route: frame.route, message };
-                (self.report)(Notice::Event(received));
+                let event = self.table.borrow_mut().received(&peer, frame.route, message);
+                event.into_iter().for_each(|event| (self.report)(Notice::Event(event)));
             }
         }
         self.with(from, |peer| peer.incoming[class].take_if(|(it, _)| Rc::ptr_eq(it, &socket)));
@@ -370,7 +370,11 @@ impl Transport {
                     socket.send(reply);
                     return Some((peer, advertised));
                 }
-                Some(HandshakeOutcome::Refused { refusal, reply, .. }) => {
+                Some(HandshakeOutcome::Refused { refusal, reply, claim, .. }) => {
+                    // Every simulated machine has a certificate for its host.
+                    if let Some(claim) = claim.map(|claim| Claim { is_proven: true, ..claim }) {
+                        (self.report)(Notice::Event(TransportEvent::Claimed(claim)));
+                    }
                     if refusal.code == RefusalCode::UnknownMember {
                         self.update(PeerTable::rejected_unknown);
                     }

@@ -282,6 +282,7 @@ fn repeat_of(message: &PeerMessage) -> Repeat {
         | PeerMessage::Ping { .. }
         | PeerMessage::Pong(_)
         | PeerMessage::Padding
+        | PeerMessage::BootCount(_)
         | PeerMessage::Host(_) => Repeat::Allowed,
     }
 }

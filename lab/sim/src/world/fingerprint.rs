@@ -121,6 +121,8 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
             (peer, incarnation, level).hash(into)
         }
         Event::PeerStarted { peer, boot } => (peer, boot).hash(into),
+        Event::Claimed(claim) => claim.hash(into),
+        Event::Consent(consent) => consent.hash(into),
         Event::Rejected { by, reason } => (by, reason).hash(into),
         Event::ChangeMembers { request_id, change, tag } => (request_id, change, tag).hash(into),
         Event::TransferLeadership { request_id, to } => (request_id, to).hash(into),
@@ -267,6 +269,7 @@ fn peer_message(message: &PeerMessage, into: &mut Fingerprint) {
         PeerMessage::Ping { sent_us, wants_ping } => (sent_us, wants_ping).hash(into),
         PeerMessage::Pong(pong) => pong.hash(into),
         PeerMessage::Padding => {}
+        PeerMessage::BootCount(count) => count.hash(into),
         PeerMessage::HashRequest { index } => index.hash(into),
         PeerMessage::HashResponse { index, hash } | PeerMessage::HashDiffers { index, hash } => {
             (index, hash).hash(into);

@@ -324,6 +324,7 @@ impl<A: Application> SimNode<A> {
                 group: 0,
             },
             first: self.first(members),
+            witnesses: Some(runtime::INITIAL_MEMBERS),
             addresses: vec![self.address.clone()],
             forces_new_cluster: self.forces_new_cluster,
             log: Options {

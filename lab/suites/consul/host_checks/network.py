@@ -113,6 +113,8 @@ class Network:
                 --cluster-secret-file ../secret
             """
             member.server = member.start("server", self.binary, *line.split(), *flags)
+        init = f"init --endpoints {self.endpoints} --cluster-secret-file ../secret --allow-existing"
+        self.members[0].run(self.binary, *init.split())
         wait_for("the members", lambda: all(it.get("status/leader") for it in self.members))
 
     def start_agent(self, host):

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use jangada_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use jangada_etcd::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use jangada_ops::backup::Retention;
 use jangada_server::config::Invocation;
 use jangada_server::etcd_file::{self, SnapshotFileError, SnapshotStatus};
 use jangada_server::{Restoration, Restored};
@@ -34,7 +35,10 @@ const SYNC_BYTES: u64 = 4 << 20;
 
 pub(crate) fn run(options: &arguments::Client, snapshot: &SnapshotFile) -> Result<(), Failure> {
     match &snapshot.command {
-        SnapshotCommand::Save { file, key } => save(options, file, key),
+        SnapshotCommand::Save { file, key, keep, keep_daily } => {
+            let daily = *keep_daily as usize;
+            save(options, file, key, keep.map(|last| Retention { last: last as usize, daily }))
+        }
         SnapshotCommand::List { folder, key } => stored::list(options, folder, key),
         SnapshotCommand::Status { file, to, key } => {
             status(options, &stored::fetch(file, *to, key)?.path)
@@ -52,9 +56,20 @@ pub(crate) struct Saved {
 }
 
 /// Saves a snapshot and prints where it is. A file gets its final name only when it is complete.
-fn save(options: &arguments::Client, path: &Path, key: &BackupKey) -> Result<(), Failure> {
-    let (saved, revision, path) = match stored::repository_of(path, key)? {
-        Some(repository) => stored::save(options, &repository)?,
+fn save(
+    options: &arguments::Client,
+    path: &Path,
+    key: &BackupKey,
+    retention: Option<Retention>,
+) -> Result<(), Failure> {
+    let repository = stored::repository_of(path, key)?;
+    let is_directory = repository.as_ref().is_some_and(|it| it.location().object().is_none());
+    if retention.is_some() && !is_directory {
+        return Err(Failure::Usage("--keep needs a directory of backups, which ends in /".into()));
+    }
+
+    let (saved, revision, path) = match repository {
+        Some(repository) => stored::save(options, &repository, retention)?,
         None => match save_within(options, path, None)? {
             Some((saved, revision)) => (saved, revision, path.display().to_string()),
             None => return Ok(()),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use jangada_ops::backup::{
     self, Backup, BackupError, BackupKind, Catalog, Chain, Key, Location, Moment, Repository,
-    RestorePlan, Timeline, TimelineId,
+    RestorePlan, Retention, Timeline, TimelineId,
 };
 use jangada_ops::timestamp;
 use serde_json::json;
@@ -76,17 +76,19 @@ fn temporary() -> Result<Fetched, Failure> {
     })
 }
 
-/// Saves a snapshot into the repository. Returns it with its revision and its URL.
+/// Saves a snapshot into the repository, and only then deletes what `retention` lets expire.
+/// Returns it with its revision and its URL.
 pub(super) fn save(
     options: &arguments::Client,
     repository: &Repository,
+    retention: Option<Retention>,
 ) -> Result<(Saved, i64, String), Failure> {
     let file = temporary()?;
     let (saved, revision) = save_within(options, &file.path, None)?.expect("it is no pipe");
 
     // The backup is named after its state, unless the URL names an object.
     let status = jangada_server::etcd_file::status(&file.path)?;
-    let name = repository.name(
+    let backup = repository.name(
         status.lineage.position_at(status.index),
         BackupKind::Manual,
         revision.max(status.compacted).max(1).unsigned_abs(),
@@ -94,11 +96,21 @@ pub(super) fn save(
     );
     let name = match repository.location().object() {
         Some(object) => object.to_owned(),
-        None => name.to_string(),
+        None => backup.to_string(),
     };
 
     let copy = |out: &mut dyn Write| io::copy(&mut File::open(&file.path)?, out).map(drop);
     repository.save(&name, &status.lineage, copy)?;
+    match retention {
+        None => {}
+        Some(_) if backup.timeline().is_none() => tell!(
+            "Warning: nothing is deleted, because this store's snapshots cannot be told from \
+             another's; start its server with --external-backup-url"
+        ),
+        Some(retention) => retention.prune_saved(repository, backup).map_err(|error| {
+            Failure::Failed(format!("the snapshot is saved, but older ones stay: {error}"))
+        })?,
+    }
     Ok((saved, revision, repository.location().with_object(&name).to_string()))
 }
 

@@ -1,19 +1,19 @@
 //! Bootstraps a cluster of one, empty or from a backup, and holds clients back until it has grown.
 
 use std::error::Error;
-use std::fs::{self, File};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use jangada_etcd::etcd_file::fetch;
 use jangada_kv::{Command, MemberAttributes};
 use jangada_ops::backup::{self, BackupError, Repository, RestorePlan};
 use jangada_ops::joining::{Declaration, Joiner};
+use jangada_ops::life_cycle::{DataDirectory, FileSystem, LocalFiles};
 use jangada_ops::timestamp::unix_ms;
 use jangada_ops::{Cluster, Runtime, TokioRuntime};
 use jangada_store::{KvMember, Store};
 
-use super::vacate::{remove_if_there, staging_dir};
 use crate::config::{Config, Joining, default_wal_dir};
 use crate::etcd_file::{self, SnapshotFileError};
 use crate::member::forced::REVISION_BUMP;
@@ -37,36 +37,31 @@ pub(super) fn alone(config: &Config, declaration: &Declaration) -> Result<Config
     Ok(alone)
 }
 
-/// Restores the backup of `--restore-from`, and returns the line that says so. Returns `None` if
-/// the cluster is to start empty, because that is the folder of its own backups, and it has taken
-/// none yet. Any other empty folder is more likely a typing error.
+/// Restores the backup of `--restore-from`, and returns the line that says so.
 ///
-/// The member's folder is built next to its place, and then renamed. So a server that is killed
+/// The member's folder is built next to its place, and then installed. So a server that is killed
 /// meanwhile has no data, and starts again.
 pub(super) fn restore(
     config: &Config,
     settings: &Joining,
-) -> Result<Option<String>, Box<dyn Error + Send + Sync>> {
-    let Some(location) = &settings.restore_from else { return Ok(None) };
+) -> Result<String, Box<dyn Error + Send + Sync>> {
+    let location = settings.restore_from.as_ref().expect("only a server with a backup restores");
     let repository = backups::open(config, "restore-from", location)?;
     let repository = repository.allow_unauthenticated(settings.allows_unauthenticated_backup);
 
-    let staging = staging_dir(config);
-    let attempt = |plan: &RestorePlan| download(&repository, plan, &staging);
+    let directory = config.directory(LocalFiles)?;
+    let attempt = |plan: &RestorePlan| download(&repository, plan, &directory);
     let Some((plan, snapshot)) = backup::restore(&repository, settings.restore_to, attempt)? else {
-        if let Some(advice) = why_backup_is_required(config, settings) {
-            return Err(format!("{location} has no backup; {advice}").into());
-        }
-        tracing::warn!(%location, "there is no backup to start from");
-        return Ok(None);
+        let advice = "correct it, or remove the flag to start an empty cluster";
+        return Err(format!("{location} has no backup; {advice}").into());
     };
-    let location = location.with_object(&plan.to_string());
+    let location = repository.location().with_object(&plan.to_string());
 
-    // Build the member's files in the staging directory.
-    let mut staged = Config { data_dir: staging.join("data"), ..config.clone() };
-    if config.wal_dir == default_wal_dir(&config.data_dir) {
-        staged.wal_dir = default_wal_dir(&staged.data_dir);
-    }
+    // Build the member's files in the staging directories.
+    let (staging, staged_log) = directory.staging();
+    let data_dir = staging.join("data");
+    let wal_dir = staged_log.unwrap_or_else(|| default_wal_dir(&data_dir));
+    let staged = Config { data_dir, wal_dir, ..config.clone() };
     let standby = settings.is_standby;
     let revision_min = first_revision(plan, &snapshot)?;
     // Any further jump would overtake the revision with which the next restore begins.
@@ -75,10 +70,7 @@ pub(super) fn restore(
         Restoration { snapshot, skip_hash_check: false, bump_revision, revision_min, standby };
     let restored = restore_file(&staged, &what)?;
 
-    // From the rename on, this server has data.
-    fs::rename(staged.member_dir(), config.member_dir())?;
-    File::open(&config.data_dir)?.sync_all()?;
-    remove_if_there(&staging)?;
+    directory.install(&staged.member_dir())?;
 
     let revision = restored.revision;
     let cluster = restored.cluster_id;
@@ -89,26 +81,10 @@ pub(super) fn restore(
         );
     }
     let kind = if standby { "standby " } else { "" };
-    Ok(Some(format!(
+    Ok(format!(
         "restored a backup as a new cluster: {location} is the {kind}cluster {cluster:x}, at \
          revision {revision}"
-    )))
-}
-
-/// Returns advice for the operator, unless an empty cluster may begin while `--restore-from` has no
-/// backup.
-fn why_backup_is_required(config: &Config, settings: &Joining) -> Option<&'static str> {
-    if settings.never_starts_empty {
-        return Some("correct it; --never-start-empty rules out an empty cluster");
-    }
-
-    // At its first start, a cluster has not written to the location of its own backups yet.
-    let own_location = config.backup.as_ref().map(|backup| &backup.location);
-    let restores_own_backups = own_location == settings.restore_from.as_ref();
-    if restores_own_backups && !settings.is_standby {
-        return None;
-    }
-    Some("correct it, or remove the flag to start an empty cluster")
+    ))
 }
 
 /// A revision above those of the folder, and of a `snapshot` file whose name does not tell its own.
@@ -121,11 +97,11 @@ fn first_revision(mut plan: RestorePlan, snapshot: &Path) -> Result<u64, Snapsho
     Ok(plan.fresh_revision(REVISION_BUMP, unix_ms()))
 }
 
-/// Fetches the backups of `plan` into a new directory `staging`. Returns the snapshot file.
+/// Fetches the backups of `plan` into a new staging directory. Returns the snapshot file.
 fn download(
     repository: &Repository,
     plan: &RestorePlan,
-    staging: &Path,
+    directory: &DataDirectory,
 ) -> Result<PathBuf, BackupError> {
     if plan.is_repeated {
         let problem = "a cluster was restored from this timeline or moment before, and has newer \
@@ -137,8 +113,9 @@ fn download(
     let location = repository.location().with_object(&plan.to_string());
     tracing::info!(%location, "all declared members are empty; restoring a backup");
 
-    remove_if_there(staging)?;
-    fs::DirBuilder::new().mode(0o700).recursive(true).create(staging)?;
+    let (staging, _) = directory.staging();
+    directory.clear_staging()?;
+    LocalFiles.create_private_folder(&staging)?;
     let scratch = staging.join("chain");
     let snapshot = staging.join("backup.db");
     let create =
@@ -149,7 +126,7 @@ fn download(
         }
     };
     fetch(repository, plan, (&mut create(&scratch)?, &mut create(&snapshot)?), progress)?;
-    fs::remove_file(scratch)?;
+    LocalFiles.remove(&scratch)?;
     Ok(snapshot)
 }
 

@@ -2,7 +2,7 @@
 //! `jangada_ops::joining` makes the decisions.
 
 mod bootstrap;
-mod vacate;
+mod front;
 mod waiting;
 
 use std::path::{Path, PathBuf};
@@ -18,8 +18,8 @@ use jangada_ops::joining::{
 };
 
 pub(super) use bootstrap::wait_until_shared;
-pub(super) use vacate::{discard, vacate};
-pub(super) use waiting::{Outcome, stand_by, wait};
+pub use front::InitOffer;
+pub(super) use waiting::{Outcome, wait, wait_out};
 
 use super::{RunError, security, texts};
 use crate::config::{Config, ConfigError, InitialCluster};
@@ -27,35 +27,43 @@ use crate::config::{Config, ConfigError, InitialCluster};
 /// How often `--initial-cluster-file` is read.
 const FILE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Makes this server's part in joining; `None` unless members join automatically.
-pub(super) fn joiner(
-    config: &Config,
-    audit_log: Option<&AuditLog>,
-) -> Result<Option<Joiner>, RunError> {
-    let Some(settings) = &config.joining else { return Ok(None) };
-    let secret = match &settings.secret_file {
-        Some(path) => read_secret(path)?,
-        None => Vec::new(),
-    };
-    let credentials = Credentials::new(Some(security::of_peers(config)?), secret.trim_ascii());
+/// Makes this server's part in joining. Unless members join automatically, it declares nobody, and
+/// only keeps the server's events and the orders of `jangada init`.
+pub(super) fn joiner(config: &Config, audit_log: Option<&AuditLog>) -> Result<Joiner, RunError> {
+    let joins = config.joining.is_some();
+    let security = joins.then(|| security::of_peers(config)).transpose()?;
+    let secret = secret(config)?;
+    let credentials = Credentials::new(security, &secret);
     let transport = TcpVisitTransport {
         credentials,
-        needs_tls: settings.secret_file.is_none(),
+        needs_tls: secret.is_empty(),
         // The configuration is refused otherwise.
-        admits_only_servers: true,
-        client_probe: None,
+        admits_only_servers: joins,
     };
 
     let journal = Journal::new(audit_log.cloned());
     let handler = VisitHandler::new(config.name.clone(), Policy::default(), journal, TokioRuntime);
-    handler.declare(declaration_of(&config.initial));
-    Ok(Some(Joiner::new(Arc::new(handler), transport, TokioRuntime)))
+    if joins {
+        handler.declare(declaration_of(&config.initial));
+    }
+    Ok(Joiner::new(Arc::new(handler), transport, TokioRuntime))
+}
+
+/// The cluster's secret, which is empty if there is none.
+fn secret(config: &Config) -> Result<Vec<u8>, ConfigError> {
+    let path = config.joining.as_ref().and_then(|settings| settings.secret_file.as_deref());
+    Ok(path.map(read_secret).transpose()?.unwrap_or_default())
 }
 
 /// Reads `--cluster-secret-file`, and rejects a secret that is short enough to be guessed.
-fn read_secret(path: &Path) -> Result<Vec<u8>, ConfigError> {
+///
+/// # Errors
+/// The file cannot be read, or its secret is too short.
+pub fn read_secret(path: &Path) -> Result<Vec<u8>, ConfigError> {
     let problem = match std::fs::read(path) {
-        Ok(secret) if secret.trim_ascii().len() >= SECRET_BYTES_MIN => return Ok(secret),
+        Ok(secret) if secret.trim_ascii().len() >= SECRET_BYTES_MIN => {
+            return Ok(secret.trim_ascii().to_vec());
+        }
         Ok(_) => format!("has fewer than {SECRET_BYTES_MIN} bytes"),
         Err(error) => format!("cannot be read ({error})"),
     };
