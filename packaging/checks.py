@@ -130,10 +130,17 @@ class Package(unittest.TestCase):
         with self.server():
             self.assertIn("hello", sh("jangada get greeting", DEBIAN))
 
+        # The backups keep a server without data from beginning an empty cluster.
+        sh("rm -r /var/lib/jangada/*", DEBIAN)
+        process = self.start_unit("jangada")
+        ask = "until grep -q 'there was a cluster' <(jangada status 2>&1); do sleep 0.1; done"
+        sh(f'timeout {WAIT_SECONDS} bash -c "{ask}"', DEBIAN)
+        process.terminate()
+        process.wait(WAIT_SECONDS)
+
         sh(
             """rm -r /var/lib/jangada
-            newest=$(ls /var/backups/jangada/backup-* | tail -n 1)
-            jangada snapshot restore "$newest" --data-dir /var/lib/jangada
+            jangada snapshot restore /var/backups/jangada/ --data-dir /var/lib/jangada
             chown -R jangada: /var/lib/jangada""",
             DEBIAN,
         )
@@ -142,10 +149,13 @@ class Package(unittest.TestCase):
 
     def check_backups(self):
         sh("echo JANGADA_BACKUP_KEEP=2 >> /etc/default/jangada-backup", DEBIAN)
-        sh("touch /var/backups/jangada/{backup-200{1,2}Z.db{,.part},manual.db}", DEBIAN)
-        self.assertEqual(self.backup(), 0)
-        kept = sh("ls debian/var/backups/jangada")
-        self.assertRegex(kept, r"^backup-2002Z.db\nbackup-\d{8}T\d{6}Z.db\nmanual.db$")
+        sh("touch /var/backups/jangada/manual.db", DEBIAN)
+        for number in range(3):
+            sh(f"jangada put number {number}", DEBIAN)
+            self.assertEqual(self.backup(), 0)
+        kept = sh("cd debian/var/backups/jangada; ls -A | grep -v json$").split()
+        self.assertIn("manual.db", kept)
+        self.assertEqual(len(kept), 3, kept)
 
     def configure_tls(self):
         """Uses the examples in the settings files, for a cluster of one member."""

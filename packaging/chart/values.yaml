@@ -69,10 +69,6 @@ backup:
   # A ReadWriteMany claim, which all members mount at /backups.
   volumeClaim: ""
 
-# Set this once the cluster runs. After a loss of all volumes, the pods then restore a backup or
-# wait, and never serve an empty cluster.
-neverStartEmpty: false
-
 # Set this in the upgrade to a new release, so that `helm rollback` can take you back. Unset it once
 # you trust that release. Its new formats then come into use, and the old one no longer starts.
 holdClusterVersion: false

@@ -70,7 +70,14 @@ client:
   hosts: []
 {{- end }}
 
-{{/* What the pods of members and of the migration have in common. */}}
+{{/* Not empty if the release has the Job of init.yaml. */}}
+{{- define "jangada.runsInit" -}}
+{{- if and .Release.IsInstall (not .Values.standby.enabled) (not .Values.restore.to) -}}
+{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}true{{ end -}}
+{{- end -}}
+{{- end }}
+
+{{/* What all pods have in common. */}}
 {{- define "jangada.pod" -}}
 serviceAccountName: {{ include "jangada.name" . }}
 automountServiceAccountToken: false

@@ -91,9 +91,6 @@
 {{- $_ = set $flags "listen-consul-dns" "0.0.0.0:8600" }}
 {{- $_ = set $flags "consul-check-networks" (join "," .Values.consul.checkNetworks) }}
 {{- end }}
-{{- if .Values.neverStartEmpty }}
-{{- $_ := set $flags "never-start-empty" true }}
-{{- end }}
 {{- if .Values.holdClusterVersion }}
 {{- $_ := set $flags "hold-cluster-version" true }}
 {{- end }}

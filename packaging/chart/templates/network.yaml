@@ -44,7 +44,7 @@ spec:
     - ports: [{port: 8500}, {port: 8600}, {port: 8600, protocol: UDP}]
       from: {{ toJson .Values.networkPolicy.clients }}
     {{- end }}
-    # The release's own pods: members, and the migration.
+    # The release's own pods: members, the order of the first start, and the migration.
     - ports: [{port: 2379}, {port: 2380}]
       from:
         - podSelector:
