@@ -154,15 +154,11 @@ fn an_unreachable_peer_is_named_and_awaited() {
         let mut cluster = Plan::new(Program::Jangada, 3).prepare();
         cluster.start(0);
         cluster.start(1);
-        cluster.ready(0).await;
-        cluster.ready(1).await;
-        cluster.client(0).put_key("kept", "yes").await.expect("two of three are enough");
         let absent = cluster.members[2].peer_url.trim_start_matches("http://").to_owned();
         cluster.process(0).logged(&absent).await;
         cluster.start(2);
         cluster.ready(2).await;
-        let kept = cluster.client(2).get_key("kept").await.expect("a healthy member");
-        assert_eq!(kept.as_deref(), Some("yes"));
+        cluster.client(2).put_key("kept", "yes").await.expect("a healthy member");
     });
 }
 

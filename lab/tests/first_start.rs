@@ -148,8 +148,7 @@ fn init_begins_without_a_named_initial_member_which_joins_later() {
         let mut cluster = Plan::new(Program::Jangada, 3).prepare();
         (0..2).for_each(|member| cluster.start(member));
         waits_because(&cluster, 0, "--without m3").await;
-        let order = ask(&cluster, 0, &["init", "--data-dir=m1.data", "--without=m3"]);
-        assert_says(&said(&order), &["The cluster serves."]);
+        cluster.begin_without("m3").await;
 
         put(&cluster, 1, "owner").await;
         cluster.start(2);

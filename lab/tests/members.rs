@@ -496,6 +496,9 @@ fn a_voter_with_a_lost_disk_forms_no_quorum_with_a_member_that_lacks_its_writes(
         for (member, other) in [(1, 0), (2, 0)] {
             cluster.start(other);
             cluster.start(member);
+            if member == 1 {
+                cluster.begin_without("m3").await;
+            }
             let key = format!("with {member}");
             until(async || cluster.client(member).put_key(&key, "yes").await.ok()).await;
             cluster.terminate(member).await;
@@ -701,7 +704,8 @@ fn two_members_that_lost_their_disks_are_reported_as_a_split_brain() {
             lose(&mut cluster, member).await;
         }
         (0..2).for_each(|member| cluster.start(member));
-        cluster.ready(0).await;
+        // The operator wrongly claims that the third has never had data.
+        cluster.begin_without("m3").await;
         cluster.start(2);
         for member in 0..3 {
             cluster.process(member).logged("SPLIT BRAIN").await;

@@ -218,12 +218,12 @@ mutants:
 
 - name: silent_server_counts_as_empty
   bug: A server without data bootstraps a second cluster while the members are down
-  find: jangada sim --seed 0 --seeds 1000 --world joining --seconds 2
+  find: jangada sim --seed 0 --seeds 1000 --world joining
   prints: all declared servers are empty at a bootstrap
   edits:
   - file: crates/ops/src/joining/bootstrap.rs
-    before: BootstrapQuorum::All => self.voter_count(),
-    after: BootstrapQuorum::All => 1,
+    before: order.is_some_and(|order| order.without.contains(&server.name))
+    after: "true"
 
 - name: older_image_goes_on_alone
   bug: A volume from before the cluster grew goes on alone under the same cluster ID
@@ -792,3 +792,75 @@ mutants:
     before: append(&mut self.wal, place.group.0, batch)?;
     after: >-
       match append(&mut self.wal, place.group.0, batch) { Err(WalError::Full) => {} other => other?, }
+
+- name: majority_begins_a_cluster
+  bug: Two of three members start without their volumes, and serve an empty store
+  find: jangada sim --seed 0 --seeds 1000 --world first-start
+  prints: a cluster has one history
+  edits:
+  - file: crates/jangada/src/member/first_start.rs
+    before: "!awaited.iter().all(|voter| grants.contains_key(voter))"
+    after: awaited.is_empty()
+
+- name: dialler_is_no_witness
+  bug: The first member of a grown cluster loses its disk, and serves an empty store while the others dial it
+  find: jangada sim --seed 0 --seeds 1000 --world first-start
+  prints: a cluster has one history
+  edits:
+  - file: crates/jangada/src/member/first_start.rs
+    before: self.now.monotonic_us < first_start.listens_until_us
+    after: "false"
+
+- name: dialler_is_forgotten
+  bug: A server that was dialled restarts after its member was removed, and begins an empty cluster
+  find: jangada sim --seed 0 --seeds 1000 --world first-start
+  prints: a cluster has one history
+  edits:
+  - file: crates/ops/src/joining/consent.rs
+    before: directory.recall(Testimony::Dialled)?
+    after: None::<String>
+
+- name: late_claim_stops_nobody
+  bug: A server that has begun a cluster goes on serving when its former peers return
+  find: jangada sim --seed 0 --seeds 1000 --world first-start
+  prints: a claimed server stops
+  edits:
+  - file: crates/jangada/src/member/first_start.rs
+    before: "!is_waiting && claim.has_met && claim.is_proven"
+    after: "false"
+
+- name: backups_are_no_witness
+  bug: Servers that have lost all disks begin an empty cluster beside their backups
+  find: jangada sim --seed 0 --seeds 1000 --world first-start
+  prints: a cluster has one history
+  edits:
+  - file: crates/ops/src/joining/bootstrap.rs
+    before: BackupAnswer::Found => Err(Obstacle::Backups(name.to_owned())),
+    after: BackupAnswer::Found => Ok(()),
+
+- name: cluster_begins_without_init
+  bug: Servers that join automatically take the loss of all disks for a first start
+  find: jangada sim --seed 0 --seeds 1000 --world joining
+  prints: only init begins a cluster
+  edits:
+  - file: crates/ops/src/joining/bootstrap.rs
+    before: policy.needs_init && order.is_none()
+    after: "false"
+
+- name: boot_count_stands_still
+  bug: An image of a running member votes, although its peer has worked beside it since
+  find: cargo test-lab --package jangada-sim-joining an_image_of_a_running_member
+  prints: a cluster has one history
+  edits:
+  - file: crates/jangada/src/member/running_count.rs
+    before: "!self.pings.results.take_has_written()"
+    after: "true"
+
+- name: interrupted_move_is_not_finished
+  bug: The power fails while a member's files are set aside, and the next start leaves them half moved
+  find: jangada sim --seed 0 --seeds 1000 --world joining
+  prints: failed
+  edits:
+  - file: crates/ops/src/directory/mod.rs
+    before: is_begun(LEAVING)
+    after: "false"

@@ -218,7 +218,11 @@ fn members_restored_from_different_files_form_no_cluster() {
                 snapshot.inspect(|snapshot| restore(jangada(), snapshot, &new, member, &[]));
                 new.start(member);
             }
-            until(async || new.client(0).put_key("goes", "on").await.ok()).await;
+            if majority.is_some() {
+                until(async || new.client(0).put_key("goes", "on").await.ok()).await;
+            } else {
+                new.process(0).logged("this server has no data, and waits").await;
+            }
             for member in 0..3 {
                 new.process(member).logged("restored from the same file").await;
             }

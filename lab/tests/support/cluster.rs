@@ -286,6 +286,16 @@ impl Cluster {
         assert!(init.ended().await.success());
     }
 
+    /// Lets the running members begin a cluster without the named ones. The first member must run.
+    pub(crate) async fn begin_without(&self, names: &str) {
+        let mut command = self.jangada(0, &["init", "--without", names, "--timeout=60s"]);
+        let data = &self.members[0].data;
+        command.arg("--data-dir").arg(data);
+        until(async || data.exists().then_some(())).await;
+        let mut init = Process::start("init", command, &self.home().join("init.log"));
+        assert!(init.ended().await.success());
+    }
+
     /// A command of the command line that asks this member, in the cluster's folder.
     pub(crate) fn jangada(&self, member: usize, words: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-lab"));

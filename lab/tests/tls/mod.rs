@@ -325,8 +325,6 @@ fn members_trust_one_another_by_their_certificates() {
             members.start(member);
         }
         let access = Access { trusted: ours.file.clone(), own: None };
-        let first = members.members[0].client.clone();
-        access.put(&first, "a", "1").await;
         members.process(0).logged("rejected connection on peer endpoint").await;
         members.process(0).logged("could not be secured").await;
 

@@ -81,6 +81,23 @@ impl Ensemble {
         }
     }
 
+    /// Begins an empty ensemble on all servers but one.
+    pub(crate) async fn start_without(&mut self, absent: usize) {
+        let name = format!("server.{}", absent + 1);
+        let others = self.servers.iter_mut().enumerate().filter(|(number, _)| *number != absent);
+        let mut others: Vec<&mut Server> = others.map(|(_, server)| server).collect();
+        others.iter_mut().for_each(|server| server.spawn(&[]));
+        others[0].process().logged(&format!("{name} may hold data")).await;
+
+        let mut init = Command::new(BINARY);
+        init.args(["init", "--without", &name, "--data-dir"]).arg(&others[0].data);
+        let mut init = Process::start("init", init, &self.folder.path().join("init.log"));
+        assert!(init.ended().await.success());
+        for server in others {
+            server.mode().await;
+        }
+    }
+
     pub(crate) async fn leader(&self) -> usize {
         until(async || {
             for (number, server) in self.servers.iter().enumerate() {

@@ -100,12 +100,7 @@ async fn start_eagerly(server: &mut Server) {
 fn a_majority_bootstraps_only_on_an_order_and_late_or_wiped_servers_join_by_themselves() {
     run(LIMIT, async {
         let mut ensemble = Ensemble::plan(3, 3, "");
-        ensemble.servers[1..].iter_mut().for_each(|server| server.spawn(&[]));
-        ensemble.servers[1].process().logged("server.1 may hold data").await;
-        let mut init = Command::new(BINARY);
-        init.args(["init", "--without=server.1", "--data-dir"]).arg(&ensemble.servers[1].data);
-        assert!(init.status().expect("the program runs").success());
-        ensemble.servers[2].mode().await;
+        ensemble.start_without(0).await;
         Client::connect(ensemble.servers[1].port)
             .await
             .create("/kept", "yes", PERSISTENT)
@@ -215,7 +210,7 @@ fn servers_begin_an_empty_ensemble_only_if_they_may_and_then_grow_from_one() {
         // The two new servers are a majority, and start first.
         ensemble.servers[0].kill().await;
         [1, 2].into_iter().for_each(|number| ensemble.servers[number].spawn(&[]));
-        ensemble.servers[1].process().logged("must never begin an empty cluster").await;
+        ensemble.servers[1].process().logged("server.1 may hold data").await;
         ensemble.configure(0, 3, SETTINGS);
         ensemble.start_all([0]).await;
         ensemble.servers[2].mode().await;

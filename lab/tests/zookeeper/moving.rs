@@ -72,7 +72,7 @@ fn the_data_and_the_session_of_zookeeper_are_taken_over_from_the_server_that_has
 fn a_late_server_with_newer_data_keeps_it_and_does_not_join() {
     run(LIMIT, async {
         let mut ensemble = Ensemble::plan(3, 3, "");
-        ensemble.start_all([0, 1]).await;
+        ensemble.start_without(2).await;
         let late = &mut ensemble.servers[2];
         leave_files(late, NEWER);
         assert_refuses(late, "it has newer data").await;

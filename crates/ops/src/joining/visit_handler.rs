@@ -274,7 +274,10 @@ impl VisitHandler {
     /// Notes that this server has data, whether or not its member runs.
     pub(crate) fn keep_data(&self) {
         let mut state = self.state();
-        state.orders.server = ServerState::HasData;
+        // The member may have begun to serve before its server has noticed the first entry.
+        if state.orders.server != ServerState::Serves {
+            state.orders.server = ServerState::HasData;
+        }
         state.reason.clear();
     }
 

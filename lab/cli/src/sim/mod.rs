@@ -197,7 +197,7 @@ mod tests {
         let worlds = |line: &str| -> Vec<&str> {
             sweep_options(&flags(line)).worlds.iter().map(|world| world.name()).collect()
         };
-        assert_eq!(worlds("").len(), 13);
+        assert_eq!(worlds("").len(), 14);
         assert_eq!(worlds("--world move --world core"), ["move", "core"]);
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use jangada_raft::{NodeId, RoleKind};
+use jangada_raft::{Index, NodeId, RoleKind};
 
 use crate::application::{Application, set_fault_pending};
 use crate::faults::Fault;
@@ -155,7 +155,9 @@ impl<A: Application> World<A> {
         // Pending membership changes determine what a minority is.
         let changes = [Fault::MembersChanged, Fault::MembershipRequested];
         let changing = changes.iter().any(|change| self.counts.of(*change) > 0);
-        if corrupted || changing || minority == 0 || self.choices.below(2) == 0 {
+        // A first start needs all initial members, until a majority has the first entry.
+        let is_first_start = self.invariants.committed() == Index(0);
+        if corrupted || changing || is_first_start || minority == 0 || self.choices.below(2) == 0 {
             return;
         }
         let (count, how) = match self.choices.below(2) {
