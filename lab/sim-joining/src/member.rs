@@ -163,6 +163,7 @@ fn process_settings(settings: &Settings, level: u16) -> runtime::Settings {
         identity: Identity { cluster, member, incarnation: random(), group: 0 },
         first,
         witnesses: settings.witnesses,
+        raises_boot_count: true,
         addresses: settings.advertised.clone(),
         forces_new_cluster: false,
         log: jangada_wal::Options {

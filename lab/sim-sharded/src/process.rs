@@ -358,6 +358,7 @@ impl World {
             identity: Identity { cluster: CLUSTER, member: host.0, incarnation, group },
             first: self.first_configuration(host),
             witnesses: Some(runtime::INITIAL_MEMBERS),
+            raises_boot_count: true,
             addresses: vec![address_of(host)],
             forces_new_cluster: false,
             log: jangada_wal::Options {

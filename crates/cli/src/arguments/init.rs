@@ -17,7 +17,7 @@ it once. Never put it into a script that runs at each start.
 
 It waits until every server and its backup location have said that there is no
 cluster, and returns when the cluster serves. It fails if one knows of a
-cluster. If you interrupt it, nothing remains of the order.
+cluster. If you interrupt it, the order lapses within three seconds.
 
 Other servers need it only for --without, and take it only with --data-dir. For
 'jangada zookeeper', that is the dataDir, and the names are such as server.3.")]
@@ -42,7 +42,7 @@ pub(crate) struct Init {
     /// begins a second cluster
     #[arg(long, value_delimiter = ',', value_name = "NAME")]
     pub(crate) without: Vec<String>,
-    /// Succeed, and begin nothing, if there is a cluster or a backup of one
+    /// Succeed, and begin nothing, if there is a cluster or a backup of one; not with --data-dir
     #[arg(long, conflicts_with = "data_dir")]
     pub(crate) allow_existing: bool,
 }

@@ -131,8 +131,8 @@ async fn check_leaders(client: &Client, rows: &[Answer]) -> Result<(), Failure> 
         let is_listed = |id: u64| members.iter().any(|member| member.id == id);
         if let Some((_, other)) = leaders.iter().find(|(id, _)| !is_listed(**id)) {
             return Err(Failure::Failed(format!(
-                "{endpoint} and {other} lead separate clusters with one ID; stop one of them, and \
-                 give --force-new-cluster to one member only"
+                "{endpoint} and {other} lead separate clusters with one ID; one has lost its disk \
+                 or was forced, as the members' logs say; stop that one, and keep its data"
             )));
         }
     }

@@ -46,7 +46,8 @@ pub enum Obstacle {
     #[error(
         "{name} may hold data, and has not said otherwise ({problem}); a cluster is bootstrapped \
          only when every declared member answers that it is empty, so start it, or check its flags; \
-         if it has never had data, 'jangada init --without {name}' begins without it"
+         if it has never had data, 'jangada init --data-dir DIRECTORY --without {name}' begins \
+         without it"
     )]
     Silent {
         /// Its name.
@@ -98,15 +99,16 @@ pub enum Obstacle {
     /// A server's backup location shows that there was a cluster.
     #[error(
         "the backups that {0} sees show that there was a cluster, so no empty one begins; bring the \
-         data back, let this server join that cluster if it still runs, or restore a backup; to \
-         begin anew, keep those backups, and name another location"
+         data back, let this server join that cluster if it still runs, or stop it and restore a \
+         backup into a new data directory; to begin anew, keep those backups, and name another \
+         location"
     )]
     Backups(String),
     /// A server's backup location has not answered.
     #[error(
         "the backup location of {0} has not answered, and may show that there was a cluster; mount \
          or create it, or read that server's log; if it has never had a backup, 'jangada init \
-         --without backups' begins without it"
+         --data-dir DIRECTORY --without backups' begins without it"
     )]
     BackupsSilent(String),
     /// Only the operator's order is missing.

@@ -286,8 +286,18 @@ impl VisitHandler {
         self.state().orders.server = ServerState::Serves;
     }
 
+    /// Whether the cluster serves. A learner beside a single voter does not show that, because the
+    /// servers begin again if that voter is lost.
     pub(super) fn serves(&self) -> bool {
-        self.state().orders.server == ServerState::Serves
+        let state = self.state();
+        let is_early_learner = match &state.role {
+            Role::Member(history) => {
+                let History { is_voter, voters, .. } = history();
+                !is_voter && voters.len() <= 1
+            }
+            _ => false,
+        };
+        state.orders.server == ServerState::Serves && !is_early_learner
     }
 
     /// Notes that this server's member belongs to a cluster that has begun without data. A restored
@@ -302,11 +312,18 @@ impl VisitHandler {
 
     /// Takes or repeats an order of `jangada init`, whose sender the caller has authenticated.
     pub fn receive_order(&self, order: InitOrder) -> InitProgress {
+        let serves = self.serves();
         let mut state = self.state();
-        let stage = state.orders.receive(order, (self.now)());
+        let stage = match state.orders.receive(order, (self.now)()) {
+            InitStage::Serving if !serves => InitStage::Begun,
+            stage => stage,
+        };
         let reason = match (stage, state.orders.server) {
             (InitStage::Refused, ServerState::HasData | ServerState::Serves) => {
                 format!("{} is a member of a cluster already", self.name)
+            }
+            (InitStage::Begun, ServerState::HasData) if state.reason.is_empty() => {
+                "the cluster has begun, and serves once it has a leader and a second voter".into()
             }
             _ => state.reason.clone(),
         };

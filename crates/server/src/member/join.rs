@@ -71,8 +71,9 @@ fn inquiry_message(error: &MemberListError) -> String {
     match error {
         MemberListError::Unreachable { .. } => format!(
             "cannot fetch cluster info from peer urls: could not retrieve cluster information \
-             from the given URLs: {error}; write the peer URLs that 'jangada member list' shows \
-             into --initial-cluster, and correct wrong ones with 'jangada member update'"
+             from the given URLs: {error}; this server has no data, so if it had some, look for \
+             its volume or for a backup; otherwise write the peer URLs that 'jangada member list' \
+             shows into --initial-cluster, and correct wrong ones with 'jangada member update'"
         ),
         _ => {
             format!("error validating peerURLs: unmatched member while checking PeerURLs: {error}")

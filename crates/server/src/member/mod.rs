@@ -110,7 +110,10 @@ fn with_commands(error: &NodeError) -> String {
             format!("{error} ({ADD})")
         }
         NodeError::Ended(StopReason::Wiped { id, .. }) => {
-            format!("{error} (jangada member remove {id}, then {ADD})")
+            format!(
+                "{error} (jangada member remove {id}, then {ADD}); but if its volume is only not \
+                 mounted, mount that instead"
+            )
         }
         NodeError::Ended(StopReason::ClonedDirectory { id, .. }) => format!(
             "{error} (to remove it: jangada member remove {id}; to force a new cluster: start one \

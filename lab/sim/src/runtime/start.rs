@@ -28,6 +28,8 @@ pub struct Settings {
     pub first: Configuration,
     /// Whom the member asks before it begins an empty cluster.
     pub witnesses: Option<Witnesses>,
+    /// Whether the boot count also rises under writes, as in a real process.
+    pub raises_boot_count: bool,
     /// The member's own addresses.
     pub addresses: Vec<String>,
     /// Whether the member becomes the only voter.
@@ -72,7 +74,9 @@ pub struct Recovery {
     /// The number of starts on this disk; `None` if the disk was too full to count this one.
     pub boots: Option<Boots>,
     /// `None` once the host has started.
-    start: Option<(Now, MemberStart, Option<Witnesses>)>,
+    start: Option<(Now, MemberStart)>,
+    witnesses: Option<Witnesses>,
+    raises_boot_count: bool,
 }
 
 impl std::fmt::Debug for Recovery {
@@ -142,8 +146,19 @@ pub fn recover(
         options: settings.member,
         seed: settings.seed,
     };
-    let start = Some((settings.now, start, settings.witnesses));
-    Ok(Recovery { log, recovered, metadata, record, own, boots, start })
+    let start = Some((settings.now, start));
+    let Settings { witnesses, raises_boot_count, .. } = *settings;
+    Ok(Recovery {
+        log,
+        recovered,
+        metadata,
+        record,
+        own,
+        boots,
+        start,
+        witnesses,
+        raises_boot_count,
+    })
 }
 
 impl Recovery {
@@ -159,10 +174,11 @@ impl Recovery {
         machine: M,
         groups: Option<GroupsStart>,
     ) -> Result<StartedHost<M>, ExitReason> {
-        let (now, start, witnesses) = self.start.take().expect("a process starts one host");
+        let (now, start) = self.start.take().expect("a process starts one host");
         let (root_group, boot_id) = (start.group, start.boot_id);
         let root = Member::new(now, start, machine)?;
-        let root = root.asking(witnesses).counting_from(self.boot_count());
+        let boot_count = if self.raises_boot_count { self.boot_count() } else { 0 };
+        let root = root.asking(self.witnesses).counting_from(boot_count);
         Ok(Host::start(HostStart { root, root_group, boot_id, groups })?)
     }
 

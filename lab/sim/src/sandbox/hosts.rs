@@ -119,6 +119,8 @@ fn new_node(id: NodeId, origin: MemberOrigin) -> SimNode<Store> {
     let mut node = SimNode::new(id, origin);
     node.program.level = 0; // sandbox rule 4
     node.placement = Some(Placement::Inline);
+    // As in the paper, any majority begins a cluster, and only entries and votes are written.
+    node.is_unguarded = true;
     node
 }
 

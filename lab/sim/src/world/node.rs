@@ -67,6 +67,8 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) is_abandoned: bool,
     /// Whether it will start with the flag that makes it the only voter.
     pub(crate) forces_new_cluster: bool,
+    /// Whether it lacks the guards against lost and older disks, which are not in the Raft paper.
+    pub(crate) is_unguarded: bool,
     /// The address at which the process listens.
     pub(crate) address: String,
     /// The address of the next process, if it differs.
@@ -195,6 +197,7 @@ impl<A: Application> SimNode<A> {
             gone: false,
             is_abandoned: false,
             forces_new_cluster: false,
+            is_unguarded: false,
             address: first_address(id),
             next_address: None,
             given: BTreeMap::new(),
@@ -324,7 +327,8 @@ impl<A: Application> SimNode<A> {
                 group: 0,
             },
             first: self.first(members),
-            witnesses: Some(runtime::INITIAL_MEMBERS),
+            witnesses: (!self.is_unguarded).then_some(runtime::INITIAL_MEMBERS),
+            raises_boot_count: !self.is_unguarded,
             addresses: vec![self.address.clone()],
             forces_new_cluster: self.forces_new_cluster,
             log: Options {

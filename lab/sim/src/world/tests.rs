@@ -167,6 +167,8 @@ fn a_disk_counts_as_full_right_after_a_short_write() {
 fn a_stall_that_ends_during_a_pause_excuses_an_abort_after_the_pause() {
     for is_paused in [true, false] {
         let (mut world, member) = cluster();
+        // The boot count rises once more, and that write must not replace the pretended one.
+        world.run_for(5 * SECOND_US);
         world.note_write(member);
         world.stall(member, Fault::DiskStalled, STALL_ABORT_US);
         if is_paused {
