@@ -199,7 +199,7 @@ def start_node():
     flags = f"--config kubelet.json --kubeconfig kubeconfig --root-dir {WORK}/kubelet"
     start_daemon("kubelet", f"kubelet {flags} --node-ip {HOST}")
     until(lambda: sh("kubectl wait node/node --for condition=Ready"))
-    apply(*map(volume, range(24)))
+    apply(*map(volume, range(30)))
 
 
 def load_image(name, layer, command):
