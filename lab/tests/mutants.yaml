@@ -859,7 +859,7 @@ mutants:
 - name: interrupted_move_is_not_finished
   bug: The power fails while a member's files are set aside, and the next start leaves them half moved
   find: jangada sim --seed 0 --seeds 1000 --world joining
-  prints: failed
+  prints: a member's files move as a whole
   edits:
   - file: crates/ops/src/directory/mod.rs
     before: is_begun(LEAVING)

@@ -14,6 +14,7 @@ use jangada_zookeeper::joining::HasEnsemble;
 use crate::checks::Undetectable;
 use crate::ensemble::{file_of, lines_of};
 use crate::ledger::Command;
+use crate::losses::exchange;
 use crate::process::{SimMember, propose};
 use crate::volume::Volume;
 use crate::world::{Data, File, Kind, List, Name, Purpose, World, url_of};
@@ -95,7 +96,7 @@ impl Operator {
         self.world.never_starts_empty.set(self.world.kind == Kind::Ensemble && one_in(2));
         while now_us() < until_us {
             self.take_images();
-            match between((0, 12)) {
+            match between((0, 13)) {
                 0..4 => self.redeclare(self.other_list()).await?,
                 4 => self.edit_some().await,
                 5 | 6 => self.wipe().await,
@@ -103,6 +104,7 @@ impl Operator {
                 9 => self.start_copies().await?,
                 10 => self.reuse_address().await?,
                 11 => self.replace_disks().await?,
+                12 => self.boot_without_volumes().await?,
                 _ => self.move_server().await?,
             }
             sleep_between((0, 3_000_000)).await;
@@ -361,6 +363,7 @@ impl Operator {
             }
         }
         self.list = list;
+        self.may_repeat_init(&self.list).await;
         Ok(())
     }
 
@@ -442,13 +445,46 @@ impl Operator {
             }
             sleep_between(COMMAND_US).await;
         }
+        self.may_repeat_init(&servers).await;
+    }
 
-        // An operator who sees empty servers may take that for a first start.
-        let machine = pick(servers.into_values()).expect("a server was wiped");
+    /// An operator who sees empty servers may take that for a first start.
+    async fn may_repeat_init(&self, servers: &List) {
+        let machine = pick(servers.values().copied()).expect("there is a server");
         if self.world.kind == Kind::Declared && one_in(2) {
             self.note("repeats init", machine);
             first(self.world.init(machine), sleep_between(MISTAKE_US)).await;
         }
+    }
+
+    /// Restarts all machines. Some or all come up first, and without their volumes, which are
+    /// mounted later.
+    async fn boot_without_volumes(&mut self) -> Result<(), Stuck> {
+        self.settle().await?;
+        let world = Rc::clone(&self.world);
+        let unmounted = if one_in(3) { self.list.clone() } else { self.some_servers() };
+        let are_all = unmounted.len() == self.list.len();
+        // Nothing would tell that from a first start.
+        let has_witness = world.backups.get().is_some() || world.never_starts_empty.get();
+        if are_all && world.kind == Kind::Ensemble && !has_witness {
+            return Ok(());
+        }
+
+        self.note("boots without volumes", &unmounted);
+        let others = self.list.values().filter(|at| !unmounted.values().any(|lost| lost == *at));
+        others.clone().for_each(|machine| world.kill(*machine, u64::MAX / 2));
+        let unmount = |at: &Machine| (*at, exchange(&world, *at, Volume::default(), 0));
+        let volumes: Vec<_> = unmounted.values().map(unmount).collect();
+        sleep_between(MISTAKE_US).await;
+        if !are_all {
+            self.may_repeat_init(&unmounted).await;
+        }
+
+        for (machine, volume) in volumes {
+            exchange(&world, machine, volume, 0);
+        }
+        others.for_each(|machine| world.kill(*machine, 0));
+        self.settle().await
     }
 
     /// Gives all servers but one a new disk, in turn. That one then returns to an image, in which
