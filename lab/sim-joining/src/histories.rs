@@ -121,7 +121,7 @@ pub fn image_of_a_running_member(plan: &Plan) -> Result<Held, Box<Failure>> {
         wait_until(&world, "two members take writes", LOG_POLL, has_more).await;
 
         world.lose_power(leader, 20_000_000);
-        losses::exchange(&world, copied, Volume::of(image, world.log_place), 0);
+        world.exchange(copied, Volume::of(image, world.log_place), 0);
         sleep(Duration::from_secs(20)).await;
         losses::settle(&world, 3).await;
     })

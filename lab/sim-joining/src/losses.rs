@@ -119,12 +119,6 @@ fn some_of(size: u64) -> Vec<Machine> {
     (1..=size).filter(|machine| Some(*machine) == one || one_in(2)).collect()
 }
 
-/// Stops a server, gives it `volume`, and returns the one that it had.
-pub(crate) fn exchange(world: &World, machine: Machine, volume: Volume, down_us: u64) -> Volume {
-    world.kill(machine, down_us);
-    world.at(machine, |server| std::mem::replace(&mut server.volume, volume))
-}
-
 /// Restarts some servers without their volumes, and later mounts those again.
 async fn lose_for_a_while(world: &World, (initial, size): (u64, u64)) {
     let lost = some_of(size);
@@ -142,7 +136,7 @@ async fn lose_for_a_while(world: &World, (initial, size): (u64, u64)) {
 
     tracing::info!("the operator loses the volumes of {lost:?}");
     world.checks.count("loses volumes");
-    let take = |machine: &Machine| exchange(world, *machine, Volume::default(), between(START_US));
+    let take = |machine: &Machine| world.exchange(*machine, Volume::default(), between(START_US));
     let volumes: Vec<Volume> = lost.iter().map(take).collect();
     sleep_between(MISSING_US).await;
     if needs_dialer {
@@ -154,7 +148,7 @@ async fn lose_for_a_while(world: &World, (initial, size): (u64, u64)) {
         sleep_between(MISSING_US).await;
     }
     for (machine, volume) in lost.into_iter().zip(volumes) {
-        exchange(world, machine, volume, between(START_US));
+        world.exchange(machine, volume, between(START_US));
     }
 }
 
@@ -168,7 +162,7 @@ async fn lose_during_first_start(world: &World, size: u64) {
     }
     world.checks.count("loses volumes during the first start");
     for machine in lost {
-        exchange(world, machine, Volume::default(), between(START_US));
+        world.exchange(machine, Volume::default(), between(START_US));
     }
     sleep_between(MISSING_US).await;
 }
@@ -179,7 +173,7 @@ async fn lose_out_of_reach(world: &World, size: u64) {
     world.checks.count("loses the first member out of reach");
     world.checks.excuse.set(Some(Undetectable::ClusterOutOfReach));
     (2..=size).for_each(|machine| world.kill(machine, 10_000_000));
-    exchange(world, 1, Volume::default(), 0);
+    world.exchange(1, Volume::default(), 0);
     sleep(2 * RECOVERY).await;
 
     (2..=size).for_each(|machine| world.kill(machine, u64::MAX / 2));

@@ -14,7 +14,6 @@ use jangada_zookeeper::joining::HasEnsemble;
 use crate::checks::Undetectable;
 use crate::ensemble::{file_of, lines_of};
 use crate::ledger::Command;
-use crate::losses::exchange;
 use crate::process::{SimMember, propose};
 use crate::volume::Volume;
 use crate::world::{Data, File, Kind, List, Name, Purpose, World, url_of};
@@ -473,7 +472,7 @@ impl Operator {
         self.note("boots without volumes", &unmounted);
         let others = self.list.values().filter(|at| !unmounted.values().any(|lost| lost == *at));
         others.clone().for_each(|machine| world.kill(*machine, u64::MAX / 2));
-        let unmount = |at: &Machine| (*at, exchange(&world, *at, Volume::default(), 0));
+        let unmount = |at: &Machine| (*at, world.exchange(*at, Volume::default(), 0));
         let volumes: Vec<_> = unmounted.values().map(unmount).collect();
         sleep_between(MISTAKE_US).await;
         if !are_all {
@@ -481,7 +480,7 @@ impl Operator {
         }
 
         for (machine, volume) in volumes {
-            exchange(&world, machine, volume, 0);
+            world.exchange(machine, volume, 0);
         }
         others.for_each(|machine| world.kill(*machine, 0));
         self.settle().await

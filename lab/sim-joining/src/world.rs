@@ -264,6 +264,12 @@ impl World {
         drop(process);
     }
 
+    /// Stops a server, gives it `volume`, and returns the one that it had.
+    pub(crate) fn exchange(&self, machine: Machine, volume: Volume, down_us: u64) -> Volume {
+        self.kill(machine, down_us);
+        self.at(machine, |server| std::mem::replace(&mut server.volume, volume))
+    }
+
     /// Like [`World::kill`], but the disk also loses writes that were not synced.
     pub(crate) fn lose_power(&self, machine: Machine, down_us: u64) {
         tracing::info!("m{machine} loses power");

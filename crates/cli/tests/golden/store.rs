@@ -99,8 +99,9 @@ fn data_with_log_format_2_migrates_through_a_snapshot() {
             assert!(!output.status.success(), "{line}");
             String::from_utf8_lossy(&output.stderr).into_owned()
         };
-        let store = || std::fs::read(directory.path().join("old/member/snap/db")).expect("a file");
-        let before = store();
+        let segment = directory.path().join("old/member/wal/segment-0000000000000001");
+        let log = || std::fs::read(&segment).expect("a file");
+        let before = log();
         for line in [
             "server --data-dir=old --listen-peer-urls=http://127.0.0.1:0 \
              --listen-client-urls=http://127.0.0.1:0 --advertise-client-urls=http://127.0.0.1:0",
@@ -112,7 +113,7 @@ fn data_with_log_format_2_migrates_through_a_snapshot() {
                 "{said}"
             );
         }
-        assert!(store() == before, "the old version must still find its files");
+        assert!(log() == before, "the old version must still find its log");
 
         let server = restore(directory.path(), snapshot);
         check_contents(&server);
