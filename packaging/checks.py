@@ -153,7 +153,7 @@ class Package(unittest.TestCase):
         for number in range(3):
             sh(f"jangada put number {number}", DEBIAN)
             self.assertEqual(self.backup(), 0)
-        kept = sh("cd debian/var/backups/jangada; ls -A | grep -v json$").split()
+        kept = sh("cd debian/var/backups/jangada; ls -A | grep -v sha256$").split()
         self.assertIn("manual.db", kept)
         self.assertEqual(len(kept), 3, kept)
 
