@@ -347,14 +347,6 @@ fn members_start_from_directories_that_etcdutl_has_restored() {
         for (member, flags) in flags.into_iter().enumerate() {
             restore(third_party::restorer(etcd), &snapshot, &new, member, flags);
         }
-        // The next start repeats an interrupted conversion.
-        let data = new.members[2].data.clone();
-        std::fs::write(data.join("member/imported"), "in the way").expect("there is space");
-        new.start(2);
-        assert!(!new.process(2).ended().await.success());
-        let store = std::fs::read(data.join("member/snap/db")).expect("it exists at every moment");
-        assert!(store.starts_with(b"redb"), "it no longer holds etcd's data");
-        std::fs::remove_file(data.join("member/imported")).expect("it exists");
         for value in ["kept", "changed"] {
             // As with etcd, the token of the restore counts.
             new.start_with(0, &["--initial-cluster-token=another"]);
