@@ -86,11 +86,8 @@ mutants:
 - name: new_member_waits_for_a_quorum
   bug: A member without a quorum does not answer serializable reads, although it lacks nothing
   find: jangada sim --seed 0 --world operator --faults member-stopped=0.002,member-restarted=0.01
-  prints: a new or cleanly stopped member serves serializable reads
+  prints: a cleanly stopped member serves serializable reads
   edits:
-  - file: crates/etcd/src/grpc/mod.rs
-    before: status.applied_index == 0
-    after: "false"
   - file: crates/etcd/src/grpc/mod.rs
     before: rule == AlwaysWaits
     after: "true"

@@ -1,6 +1,7 @@
 //! What a member must answer at once, without a quorum.
 //!
-//! 1. A member that is new and empty, or was stopped cleanly, serves serializable reads.
+//! 1. A member that was stopped cleanly serves serializable reads. An empty one does not, because
+//!    its volume may only be missing.
 //! 2. A member without a leader refuses a watch that requires one.
 //! 3. The alarm CORRUPT keeps no healthy member from serving reads.
 
@@ -9,7 +10,7 @@ use jangada_etcd::errors::ApiError;
 use jangada_etcd::methods::Method;
 use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_ops::Startup;
-use jangada_raft::{Index, NodeId};
+use jangada_raft::NodeId;
 use jangada_sim::invariants::Violation;
 use jangada_sim::world::World;
 use prost::Message;
@@ -38,15 +39,12 @@ impl Operations {
         if answered.corrupted || answered.quarantined {
             return Ok(());
         }
-        let lacks_nothing = match self.service.startup_of(member) {
-            Some(Startup::Joining) => answered.applied.1 == Index(0),
-            startup => startup == Some(Startup::Complete),
-        };
+        let lacks_nothing = self.service.startup_of(member) == Some(Startup::Complete);
         let needs_quorum = [ApiError::NoLeader, ApiError::Timeout, ApiError::Crashed];
         let invariant = if text == ApiError::Corrupt.text() {
             "healthy members serve reads under the alarm CORRUPT"
         } else if lacks_nothing && needs_quorum.iter().any(|error| error.text() == text) {
-            "a new or cleanly stopped member serves serializable reads"
+            "a cleanly stopped member serves serializable reads"
         } else {
             return Ok(());
         };
