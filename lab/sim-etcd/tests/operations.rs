@@ -34,6 +34,13 @@ fn peers_recognise_clones_and_older_images() {
     assert!(held.operator_actions.copies_ended > 0, "{}", held.operator_actions);
 }
 
+/// The simulator fails a run in which a member leads on an empty disk.
+#[test]
+fn members_without_their_volumes_begin_no_cluster() {
+    let held = simulate(4, "volumes-missing=0.01,member-restarted=0.01");
+    assert!(held.faults.of(Fault::VolumesMissing) > 0);
+}
+
 /// The simulator fails a run in which such a member stops, or is still recovering at the end.
 #[test]
 fn a_member_on_an_older_image_recovers() {

@@ -121,10 +121,12 @@ pub enum Fault {
     ClassCut,
     /// Large packets from or to a member are lost. Small ones pass.
     LargeLost,
+    /// Some members start on empty disks, until the operator mounts their volumes.
+    VolumesMissing,
 }
 
 /// Every fault, in order.
-pub const FAULTS: [Fault; 54] = [
+pub const FAULTS: [Fault; 55] = [
     Fault::MessageLost,
     Fault::MessageDuplicated,
     Fault::MessageReordered,
@@ -179,10 +181,11 @@ pub const FAULTS: [Fault; 54] = [
     Fault::DialBlocked,
     Fault::ClassCut,
     Fault::LargeLost,
+    Fault::VolumesMissing,
 ];
 
 /// The operator's actions, as opposed to failures.
-pub const OPERATIONS: [Fault; 11] = [
+pub const OPERATIONS: [Fault; 12] = [
     Fault::MemberRestarted,
     Fault::AddressChanged,
     Fault::DiskFilled,
@@ -194,6 +197,7 @@ pub const OPERATIONS: [Fault; 11] = [
     Fault::BackupRestored,
     Fault::AlarmRaised,
     Fault::BulkLoaded,
+    Fault::VolumesMissing,
 ];
 
 /// Faults that take effect only together with another one. A seed that enables the first fault of a
@@ -289,6 +293,7 @@ impl Fault {
             Fault::DialBlocked => "dial-blocked",
             Fault::ClassCut => "class-cut",
             Fault::LargeLost => "large-lost",
+            Fault::VolumesMissing => "volumes-missing",
         }
     }
 
@@ -356,6 +361,7 @@ impl Fault {
             Fault::DialBlocked => "a link between members can be dialled only one way",
             Fault::ClassCut => "one class of a member's connections is blocked",
             Fault::LargeLost => "large packets are lost, and small ones pass",
+            Fault::VolumesMissing => "members start on empty disks for a while",
         }
     }
 
@@ -427,7 +433,7 @@ impl Fault {
             Fault::AddressChanged => 10_000,
             Fault::DiskFilled | Fault::MemberStopped => 2_000,
             Fault::DiskRolledBack | Fault::MemberCloned => 2_000,
-            Fault::ClusterForced | Fault::BackupRestored => 4_000,
+            Fault::ClusterForced | Fault::BackupRestored | Fault::VolumesMissing => 4_000,
             Fault::MembershipRequested => 60_000,
             Fault::MachineSlow => 500,
             Fault::AlarmRaised | Fault::BulkLoaded => 2_000,

@@ -66,6 +66,7 @@ impl<A: Application> World<A> {
         let term_at = |index| raft.term_at(index);
         let (soft_state, commit, last) = (status.soft_state, status.commit, status.last);
         self.timeline.record_role(self.queue.now_us(), member, &soft_state);
+        self.check_stand_in(member, soft_state.role)?;
         self.invariants.check_state(member, soft_state, commit, last, &term_at)?;
         let (applied_state, set_aside) = (status.applied_state, status.quarantine.is_some());
         let (applied, hash) = (applied_state.applied.index, applied_state.hash);
@@ -126,7 +127,8 @@ impl<A: Application> World<A> {
     /// Checks the properties of figure 3 across all running members.
     fn compare_logs(&self) -> Result<(), Violation> {
         let nodes = self.nodes.values().filter(|node| node.is_abandoned == self.is_past);
-        let living = nodes.filter_map(|node| node.running.as_ref());
+        let living =
+            nodes.filter(|node| !node.is_stand_in).filter_map(|node| node.running.as_ref());
         let rafts: Vec<&Raft> = living.map(|running| running.process.member().raft()).collect();
         // A copied member's acknowledgement may cover entries that its other copy lacks.
         let are_copied = self.nodes.values().any(|node| node.was_copied && !node.gone);

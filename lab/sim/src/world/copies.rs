@@ -47,6 +47,12 @@ impl<A: Application> World<A> {
         std::iter::once(member).chain(clones)
     }
 
+    /// An ID for another host of a member.
+    pub(super) fn unused_host(&self) -> NodeId {
+        let mut hosts = (FIRST_CLONE..).map(NodeId);
+        hosts.find(|host| !self.nodes.contains_key(host)).expect("a run has few hosts")
+    }
+
     pub(crate) fn retire(&mut self, clone: NodeId) {
         let node = self.nodes.get_mut(&clone).expect("a clone has a node");
         if !std::mem::replace(&mut node.gone, true) {
@@ -160,10 +166,7 @@ impl<A: Application> World<A> {
         if node.running.is_none() || is_cloned || is_corrupted || !self.may_corrupt(member) {
             return;
         }
-        let mut clone = NodeId(FIRST_CLONE);
-        while self.nodes.contains_key(&clone) {
-            clone.0 += 1;
-        }
+        let clone = self.unused_host();
         self.counts.count(Fault::MemberCloned);
         self.note(format_args!("{member} is cloned"));
         // Peers may take the original for the clone and reject it permanently.

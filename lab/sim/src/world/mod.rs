@@ -53,6 +53,7 @@ mod observed;
 mod processes;
 mod requests;
 mod steps;
+mod volumes;
 mod workers;
 
 use std::collections::{BTreeMap, VecDeque};

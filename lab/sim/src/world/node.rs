@@ -93,6 +93,8 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) was_copied: bool,
     /// Whether the host is a clone or has had one, so that peers may make it stop.
     pub(crate) was_cloned: bool,
+    /// Whether it runs on an empty disk while the member's volume is missing.
+    pub(crate) is_stand_in: bool,
     /// The older image to which a rollback returns.
     pub(crate) image: Option<Image>,
     /// The period whose data the disk has lost by the restore of an older image. Cleared when a
@@ -211,6 +213,7 @@ impl<A: Application> SimNode<A> {
             disk: SimDisk::new(),
             was_copied: false,
             was_cloned: false,
+            is_stand_in: false,
             image: None,
             forgotten: None,
             meets_since_us: None,

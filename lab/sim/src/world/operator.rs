@@ -326,7 +326,7 @@ impl<A: Application> World<A> {
     }
 
     /// Ends a process that stops by itself. That is a violation unless the member was removed, is
-    /// too old for the cluster, or is one of two copies.
+    /// too old for the cluster, is one of two copies, or lacks its volume.
     pub(crate) fn handle_stop(
         &mut self,
         member: NodeId,
@@ -345,6 +345,11 @@ impl<A: Application> World<A> {
             let running = node.running.as_ref().expect("a member that was just stepped runs");
             running.mark_copy(reporter);
             self.operator.actions.copies_ended += 1;
+            self.record(Who::Member(member), format_args!("stops: {stop_reason}"));
+            self.end(member, Death::Killed);
+            return Ok(());
+        }
+        if node.is_stand_in && matches!(stop_reason, StopReason::Wiped { .. }) {
             self.record(Who::Member(member), format_args!("stops: {stop_reason}"));
             self.end(member, Death::Killed);
             return Ok(());

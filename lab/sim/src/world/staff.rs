@@ -40,6 +40,9 @@ impl<A: Application> World<A> {
         if self.should_inject(Fault::AddressChanged) {
             self.change_addresses();
         }
+        if self.should_inject(Fault::VolumesMissing) {
+            self.lose_volumes();
+        }
         for member in self.members() {
             if self.should_inject(Fault::MemberRestarted) && self.nodes[&member].running.is_some() {
                 self.counts.count(Fault::MemberRestarted);
