@@ -178,6 +178,7 @@ fn sharded_histories(states: &mut u64) -> Option<String> {
         sharded::split_keeps_the_member_that_a_message_has_created,
         sharded::split_does_not_revive_a_member_that_was_removed,
         sharded::host_whose_snapshot_skips_a_split_gets_both_groups,
+        sharded::removed_member_does_not_end_the_wait_of_a_split,
         sharded::empty_member_remembers_its_vote_after_a_power_loss,
         sharded::new_group_has_a_leader_soon_although_its_first_campaign_fails,
         sharded::old_group_serves_no_key_that_the_new_group_has_written,

@@ -53,6 +53,8 @@ struct GroupRecord {
     members: BTreeMap<NodeId, MemberRecord>,
     /// The group from which it was split.
     parent: Option<GroupId>,
+    /// The members of that group which must wait at the split, until this one commits an entry.
+    waiting: Vec<NodeId>,
     /// The host on which it was created, unless it was split off.
     founder: Option<NodeId>,
     /// For each host whose member counts only two voters at present: the other voter's host.
@@ -228,6 +230,7 @@ impl Checker {
         record.follow_voters(place, applied, journal);
         self.judge(group, checked);
         self.follow_split(place, applied, journal);
+        self.check_wait(place, seen, applied);
         self.note_changes(place, before, seen, journal);
         before.is_some_and(|before| before.is_splitting != seen.is_splitting)
     }
@@ -469,6 +472,7 @@ impl Checker {
         let new = GroupRecord {
             invariants: old.invariants.fork(small(index)),
             parent: Some(place.group),
+            waiting: applied.membership.configuration().members().collect(),
             // The half of a group that is still alone inherits the forced configuration.
             forced: old.forced.filter(|_| applied.membership.configuration().forced),
             voters: old.voters.clone(),
@@ -478,6 +482,27 @@ impl Checker {
         self.groups.insert(new_group, new);
         journal.count("splits");
         journal.note(place, format_args!("splits off {} at #{index}", Name(new_group)));
+    }
+
+    /// Checks that the old group keeps the right half for as long as nothing else holds it.
+    fn check_wait(&mut self, place: Place, seen: Seen, applied: &AppliedState) {
+        let Some(split) = applied.last_split() else { return };
+        let new_group = GroupId(split.new_group);
+        let new = self.record(new_group);
+        if new_group == place.group {
+            if seen.commit > split.index {
+                new.waiting.clear();
+            }
+            return;
+        }
+
+        // A deletion by force needs no commit.
+        let has_ended = new.members.values().any(|member| member.is_removed);
+        if new.waiting.contains(&place.member) && seen.applied > split.index && !has_ended {
+            let seen = format!("host {} is past #{}", host_of(place.member), split.index);
+            let invariant = "the old group of a split waits until the new one has committed";
+            self.judge(place.group, Err(Violation { invariant, seen }));
+        }
     }
 
     fn note_changes(

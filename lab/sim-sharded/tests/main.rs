@@ -72,6 +72,7 @@ histories! {
     split_keeps_the_member_that_a_message_has_created,
     split_does_not_revive_a_member_that_was_removed,
     host_whose_snapshot_skips_a_split_gets_both_groups,
+    removed_member_does_not_end_the_wait_of_a_split,
     empty_member_remembers_its_vote_after_a_power_loss,
     split_survives_a_crash_after_each_of_its_steps,
     removal_survives_a_crash_after_each_of_its_steps,

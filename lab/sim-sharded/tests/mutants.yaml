@@ -33,6 +33,13 @@ mutants:
     before: running.member.raft().commit_index() > *index
     after: running.member.raft().commit_index() > *index || true
 
+- name: removed_member_ends_the_wait_of_a_split
+  bug: A removed member, which waits for no split, counts as proof that the new group exists
+  edits:
+  - file: crates/jangada/src/host/splits.rs
+    before: "&& !running.member.applied_state().membership.has_removed(peer)"
+    after: "&& peer != NodeId(0)"
+
 - name: empty_member_forgets_its_vote
   bug: A member that has no entry yet starts without its vote
   seen: "TiKV #9579"

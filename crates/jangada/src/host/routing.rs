@@ -176,7 +176,7 @@ impl Members {
             HostMessage::Removed { term } => return self.removed_in(key, term),
             _ => return self.close_member(key, AfterClosing::Remove { is_deleted: true }),
         };
-        self.old_peer_applied(key, applied);
+        self.old_peer_applied(key, from, applied);
         let slot = &self.table[key];
         // A newly created member sends `Present` as soon as it runs. `ConnectionUp` makes the
         // leader contact that member at once, instead of at the next heartbeat.

@@ -26,7 +26,8 @@
 //!
 //! - the new group's member on this host has committed an entry after the split;
 //! - the new group has removed its member on this host, or was deleted;
-//! - a peer in the old group has applied an entry after the split.
+//! - a peer in the old group has applied an entry after the split. A peer that was removed before
+//!   the split does not count: the leader may still send it entries, and it waits for nothing.
 //!
 //! # Splits after a loss
 //!
@@ -38,7 +39,7 @@
 //! came after the loss, so B's member starts as an ordinary voter.
 
 use jangada_net::{PeerMessage, SnapshotMessage};
-use jangada_raft::Index;
+use jangada_raft::{Index, NodeId};
 
 use super::lifecycle::Creation;
 use super::mailbox::Note;
@@ -116,10 +117,13 @@ impl Members {
         running.member.is_intact_since(index).then_some(running.rollbacks_seen)
     }
 
-    /// Ends the member's wait if a peer has applied an entry after the split.
-    pub(super) fn old_peer_applied(&mut self, key: Key, applied: Index) {
-        let awaited = self.table[key].running().and_then(|running| running.awaited_split);
-        if let Some(split) = awaited.filter(|split| applied > split.index) {
+    /// Ends the member's wait if `peer` has waited too, or has joined later, and is past the split.
+    pub(super) fn old_peer_applied(&mut self, key: Key, peer: NodeId, applied: Index) {
+        let Some(running) = self.table[key].running() else { return };
+        if let Some(split) = running.awaited_split
+            && applied > split.index
+            && !running.member.applied_state().membership.has_removed(peer)
+        {
             self.push(key, Event::Group(GroupEvent::SplitEstablished(split.new_group)));
         }
     }

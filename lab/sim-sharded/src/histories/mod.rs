@@ -92,6 +92,35 @@ pub fn host_whose_snapshot_skips_a_split_gets_both_groups() -> Result<(), String
     })
 }
 
+/// A member has missed its removal, so the leader sends it the entries up to and beyond a split. It
+/// passes that at once, which says nothing about the new group.
+pub fn removed_member_does_not_end_the_wait_of_a_split() -> Result<(), String> {
+    run(&|world, old| {
+        // A snapshot for a new member would purge the entries that the removed one needs.
+        world.perform(A, |groups| groups.set_hosts(old, &[A, B, C, D]))?;
+        world.run_for(SECOND_US)?;
+        world.keep_down(C);
+        world.perform(A, |groups| groups.set_hosts(old, &[A, B, D]))?;
+        for host in [A, B, D] {
+            world.servers[host].held_group = Some(old);
+        }
+        let split_at = world.applied(A, old).next();
+        world.begin_split(old);
+        world.run_until("the entry after the split is committed", &|world| {
+            world.raft(A, old, Raft::commit_index) > Some(split_at)
+        })?;
+        world.bring_up(C);
+        world.await_split(C, old)?;
+
+        world.partition(&Topology::Sides(vec![A, C]));
+        world.release_jobs(A);
+        world.run_for(SECOND_US / 2)?;
+        world.expect(world.applied(A, old) == split_at, "the old group waits for the new one")?;
+        [B, D].into_iter().for_each(|host| world.release_jobs(host));
+        Ok(())
+    })
+}
+
 /// A member that a message has created votes before it has any entry, and then loses power (TiKV
 /// #9579).
 pub fn empty_member_remembers_its_vote_after_a_power_loss() -> Result<(), String> {
