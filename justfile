@@ -13,6 +13,7 @@ lint:
         cargo clippy --manifest-path "$folder/Cargo.toml" --profile lints \
             --workspace --all-targets -- -D warnings; \
     done
+    .ci/lint
 
 # The tests of both workspaces, except the long ones.
 test:
