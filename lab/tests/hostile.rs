@@ -30,7 +30,7 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-const OPEN_WEBSOCKET: &str = "GET /v3/kv/put HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\n\
+const OPEN_WEBSOCKET: &str = "GET /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\n\
                               Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                               Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
@@ -107,7 +107,7 @@ fn a_stream_rejects_large_messages_from_anonymous_clients() {
 
         let large = format!(r#"{{}}{{"unknown":"{}"}}"#, "x".repeat(PART_BYTES));
         let begin = format!(
-            "POST /v3/watch HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+            "POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
             large.len()
         );
         let mut stream = TcpStream::connect(&target.address).await.expect("it accepts");
@@ -266,7 +266,8 @@ fn requests_that_never_end_keep_within_the_memory_for_clients() {
             .await;
         drop(raw);
 
-        let post = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\n{";
+        let post =
+            "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4000000\r\n\r\n{";
         // A text of 3 MB, masked with zeros.
         let text = [&[0x81, 0xff][..], &3_000_000_u64.to_be_bytes(), &[0; 4]].concat();
         let of_websocket = [OPEN_WEBSOCKET.as_bytes(), &text].concat();

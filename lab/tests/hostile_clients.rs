@@ -329,7 +329,7 @@ fn unread_responses_have_a_bound_for_all_connections_together() {
         // "large/" up to "large0".
         let asked = r#"{"key":"bGFyZ2Uv","range_end":"bGFyZ2Uw"}"#;
         let post = format!(
-            "POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{asked}",
+            "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{asked}",
             asked.len()
         );
         let mut deaf = Vec::new();

@@ -29,6 +29,7 @@ mod heavy_clients;
 mod hostile;
 mod hostile_clients;
 mod images;
+mod input;
 mod install;
 mod joining;
 mod leases;

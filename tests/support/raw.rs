@@ -94,7 +94,8 @@ pub(crate) fn head(path: &str, more: &[(&str, &[u8])]) -> Vec<u8> {
 /// The header block of a plain request, as the web page sends it.
 pub(crate) fn head_of_get(path: &str) -> Vec<u8> {
     let mut block = Vec::new();
-    let pseudo = [(":method", "GET"), (":scheme", "http"), (":path", path), (":authority", "a")];
+    let pseudo =
+        [(":method", "GET"), (":scheme", "http"), (":path", path), (":authority", "localhost")];
     for (name, value) in pseudo.into_iter().chain([("jangada-page", "1")]) {
         header(&mut block, name, value.as_bytes());
     }
@@ -104,7 +105,8 @@ pub(crate) fn head_of_get(path: &str) -> Vec<u8> {
 /// The header block of a call through the JSON gateway.
 pub(crate) fn head_of_json(path: &str) -> Vec<u8> {
     let mut block = Vec::new();
-    let pseudo = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "a")];
+    let pseudo =
+        [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "localhost")];
     pseudo.iter().for_each(|(name, value)| header(&mut block, name, value.as_bytes()));
     block
 }

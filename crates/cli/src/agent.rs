@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use http::uri::Authority;
 use jangada_consul::agent::{Files, Options, ProcessOptions, serve};
+use jangada_listen::BrowserGuard;
 use jangada_server::config::{LogConfig, LogFormat, LogLevel, Scheme, Url, install_log};
 
 use crate::client::{Client, authority_of};
@@ -14,6 +15,7 @@ use crate::{allocator, arguments, server};
 const PORT_DEFAULT: u16 = 8500;
 
 pub(crate) fn run(client: &arguments::Client, flags: &arguments::Agent) -> Result<(), Failure> {
+    client.check()?;
     let endpoints: Vec<Url> =
         client.endpoints.iter().map(|text| url_of(client, text)).collect::<Result<_, _>>()?;
     let is_https = |url: &Url| url.scheme() == Scheme::Https;
@@ -28,7 +30,11 @@ pub(crate) fn run(client: &arguments::Client, flags: &arguments::Agent) -> Resul
             verifies_members: endpoints.iter().all(is_https) && client.tls.has_own_authority(),
             endpoints,
             allows_scripts: flags.enable_local_script_checks,
-            settings: jangada_consul::Settings::default(),
+            settings: jangada_consul::Settings {
+                browsers: BrowserGuard::new(&flags.cors, &flags.host_whitelist)
+                    .map_err(|error| Failure::Usage(error.to_string()))?,
+                ..jangada_consul::Settings::default()
+            },
         },
         host_name: dns_lookup::get_hostname()?,
         tls: dialer.transpose().map_err(Failure::Failed)?.map(Arc::new),

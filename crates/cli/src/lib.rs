@@ -28,13 +28,15 @@ mod help;
 mod lab;
 mod server;
 mod signals;
+mod words;
 mod zookeeper;
 
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::FromArgMatches;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, FromArgMatches};
 
 use arguments::{Arguments, CLIENT_FLAGS, Client, Command};
 use extension::Extension;
@@ -77,6 +79,7 @@ fn run<E: Extension>(program: &OsString, words: Vec<OsString>) -> Result<(), Fai
     let matches = extension::syntax::<E>().get_matches_from(line);
     if !matches.subcommand_name().is_some_and(E::has_subcommand) {
         let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        refuse_misleading_options(&arguments.command, &matches)?;
         return run_command(program, arguments, extension::syntax::<E>);
     }
     let command = E::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
@@ -85,6 +88,17 @@ fn run<E: Extension>(program: &OsString, words: Vec<OsString>) -> Result<(), Fai
         prepare_connection(&mut client)?;
     }
     command.run(&client)
+}
+
+/// Fails for a line such as `dev --cert FILE`, which would serve in plain text.
+fn refuse_misleading_options(command: &Command, matches: &ArgMatches) -> Result<(), Failure> {
+    let is_given = |id: &&&str| matches.value_source(id) == Some(ValueSource::CommandLine);
+    let Some(id) = command.misleading_options().iter().find(is_given) else { return Ok(()) };
+    let (option, name) =
+        (id.trim_start_matches("tls-"), matches.subcommand_name().unwrap_or_default());
+    Err(Failure::Usage(format!(
+        "--{option} is an option of clients, and has no effect on '{name}'"
+    )))
 }
 
 /// Turns `help sim faults` into `sim faults --help`, because only the program that runs a command
@@ -149,6 +163,7 @@ fn run_command(
 
 /// Asks for a password that is missing, and looks for the endpoints in DNS if that was requested.
 fn prepare_connection(client: &mut Client) -> Result<(), Failure> {
+    client.check()?;
     client.login.complete(|prompt| {
         commands::user::prompt_password(
             prompt,

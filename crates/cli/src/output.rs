@@ -1,7 +1,8 @@
 //! Prints results: plain, as tables, or as JSON in etcdctl's format.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use comfy_table::{ContentArrangement, Table, presets};
 use jangada_etcd::proto::etcdserverpb::ResponseHeader;
 use jangada_etcd::proto::mvccpb::KeyValue;
@@ -11,7 +12,7 @@ use serde_json::{Map, Value, json};
 macro_rules! tell {
     ($($arguments:tt)*) => {{
         use std::io::Write as _;
-        let _ = writeln!(std::io::stderr(), $($arguments)*);
+        let _ = writeln!($crate::output::Escaping::new(std::io::stderr()), $($arguments)*);
     }};
 }
 
@@ -19,13 +20,46 @@ macro_rules! tell {
 /// columns.
 const COLUMNS: u16 = 80;
 
+/// A stream that escapes control characters if it is a terminal. Whoever may write one key could
+/// otherwise drive the terminal of an operator who reads it. A pipe gets the bytes as they are.
+pub(crate) struct Escaping<W> {
+    stream: W,
+    is_terminal: bool,
+}
+
+impl<W: IsTerminal> Escaping<W> {
+    pub(crate) fn new(stream: W) -> Escaping<W> {
+        Escaping { is_terminal: stream.is_terminal(), stream }
+    }
+}
+
+impl<W: Write> Write for Escaping<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if !self.is_terminal {
+            return self.stream.write(bytes);
+        }
+        self.stream.write_all(jangada_text::escape_controls(bytes).as_bytes())?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.stream.flush()
+    }
+}
+
+/// Standard output, for all commands.
+#[expect(clippy::disallowed_methods, reason = "this is what the others use")]
+pub(crate) fn stdout() -> Escaping<io::StdoutLock<'static>> {
+    Escaping::new(io::stdout().lock())
+}
+
 /// Prints a value to standard output as one line of JSON.
 ///
 /// # Errors
 ///
 /// Standard output cannot be written.
 pub fn print_json(value: &Value) -> io::Result<()> {
-    let mut out = io::stdout().lock();
+    let mut out = stdout();
     serde_json::to_writer(&mut out, value)?;
     out.write_all(b"\n")
 }
@@ -44,7 +78,7 @@ pub fn print_table(heading: &[&str], rows: &[Vec<String>]) -> io::Result<()> {
     for row in rows {
         table.add_row(row);
     }
-    writeln!(io::stdout().lock(), "{table}")
+    writeln!(stdout(), "{table}")
 }
 
 /// Prints a table without its `optional` columns, first to last, for as long as its cells would
@@ -81,7 +115,7 @@ fn kept_columns(
 }
 
 fn columns() -> u16 {
-    let size = rustix::termios::tcgetwinsize(io::stdout());
+    let size = rustix::termios::tcgetwinsize(&stdout().stream);
     size.map(|size| size.ws_col).ok().filter(|columns| *columns > 0).unwrap_or(COLUMNS)
 }
 
@@ -154,19 +188,7 @@ pub(crate) fn bytes_text(bytes: u64) -> String {
 
 /// Standard base64 with padding.
 pub(crate) fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let mut word = [0_u8; 3];
-        word[..chunk.len()].copy_from_slice(chunk);
-        let bits = u32::from_be_bytes([0, word[0], word[1], word[2]]);
-        for place in 0..4 {
-            let index = (bits >> (18 - 6 * place)) & 63;
-            let letter = ALPHABET[index as usize];
-            text.push(if place <= chunk.len() { char::from(letter) } else { '=' });
-        }
-    }
-    text
+    BASE64_STANDARD.encode(bytes)
 }
 
 /// A server's text on one line, without the control characters that could drive a terminal.
@@ -179,14 +201,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn base64_of_known_texts() {
-        let check = |bytes: &[u8], expect: &str| assert_eq!(base64(bytes), expect);
-        check(b"", "");
-        check(b"f", "Zg==");
-        check(b"fo", "Zm8=");
-        check(b"foo", "Zm9v");
-        check(b"foobar", "Zm9vYmFy");
-        check(&[0xff, 0xfe, 0xfd], "//79");
+    fn only_a_terminal_gets_escapes() {
+        for (is_terminal, expect) in [(true, &br"a\x1b[2J"[..]), (false, b"a\x1b[2J")] {
+            let mut out = Escaping { stream: Vec::new(), is_terminal };
+            out.write_all(b"a\x1b[2J").expect("memory takes it");
+            assert_eq!(out.stream, expect);
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ use jangada_server::config::{Config, FATAL_TARGET, Invocation, install_log};
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::failure::Failure;
+use crate::output;
 use crate::{allocator, discovery_service};
 
 /// Set by a parent process that this member must not outlive, such as `jangada dev`. The parent
@@ -33,7 +34,7 @@ pub(crate) fn run(flags: Vec<OsString>) -> Result<(), Failure> {
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let config = match Invocation::parse(flags, variables)? {
-        Invocation::Print(text) => return Ok(io::stdout().lock().write_all(text.as_bytes())?),
+        Invocation::Print(text) => return Ok(output::stdout().write_all(text.as_bytes())?),
         Invocation::Serve(config) => config,
     };
     let _log = install_log(&config.log)?;

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::io::{self, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -16,6 +17,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::arguments::ZooKeeper;
 use crate::failure::Failure;
+use crate::output;
 use crate::{allocator, server};
 
 /// The name under which the program takes the commands of ZooKeeper's script.
@@ -90,7 +92,7 @@ fn hand_back(config: &Config) -> Result<(), Failure> {
     let problem = match jangada_zookeeper::hand_back(config, report) {
         Ok(HandBack::Closed { ready, waiting, .. }) if waiting.is_empty() => {
             return Ok(writeln!(
-                io::stdout(),
+                output::stdout(),
                 "The servers {ready:?} have all writes in ZooKeeper's directories. On each, stop \
                  Jangada and start ZooKeeper."
             )?);
@@ -130,7 +132,7 @@ pub(crate) fn run_script(program: &OsString, words: &[OsString]) -> Result<(), F
     let command = words.first().and_then(|word| word.to_str()).unwrap_or_default();
     match command {
         "version" => {
-            return Ok(writeln!(io::stdout(), "Jangada for ZooKeeper, version {VERSION}")?);
+            return Ok(writeln!(output::stdout(), "Jangada for ZooKeeper, version {VERSION}")?);
         }
         "start" | "start-foreground" | "stop" | "restart" | "status" => {}
         _ => return Err(Failure::Usage(SCRIPT_USAGE.to_owned())),
@@ -157,7 +159,7 @@ pub(crate) fn run_script(program: &OsString, words: &[OsString]) -> Result<(), F
             let mode = mode.map_err(|problem| {
                 Failure::Failed(format!("Error contacting service: {problem}"))
             })?;
-            Ok(writeln!(io::stdout(), "Mode: {mode}")?)
+            Ok(writeln!(output::stdout(), "Mode: {mode}")?)
         }
     }
 }
@@ -224,7 +226,9 @@ impl Environment {
         let files: Vec<_> = ENVIRONMENT_FILES.into_iter().filter_map(find).collect();
         if !files.is_empty() {
             let words = VARIABLES.map(|name| format!("\"${name}\"")).join(" ");
-            let script = format!("for file; do . \"$file\" >&2; done; printf '%s\\0' {words}");
+            // After a syntax error, a file's later settings would be missing without a word.
+            let source = r#"bash -n "$file" || exit; . "$file" >&2"#;
+            let script = format!("for file; do {source}; done; printf '%s\\0' {words}");
             let mut shell = Command::new("bash");
             shell.envs(folders.variables());
             shell.args(["-c", &script, "bash"]).args(&files).stderr(Stdio::inherit());
@@ -278,7 +282,7 @@ fn start(mut server: Command, config: &Config, pid_file: &Path, log: &Path) -> R
     let address = plain_address(config).filter(|address| TcpStream::connect(address).is_err());
     let mut spawn = || {
         [log, pid_file].iter().filter_map(|path| path.parent()).try_for_each(fs::create_dir_all)?;
-        let output = fs::File::options().create(true).append(true).open(log)?;
+        let output = fs::File::options().create(true).append(true).mode(0o600).open(log)?;
         server.process_group(0).stdin(Stdio::null());
         let child = server.stdout(output.try_clone()?).stderr(output).spawn()?;
         fs::write(pid_file, child.id().to_string()).map(|()| child)
@@ -296,12 +300,16 @@ fn start(mut server: Command, config: &Config, pid_file: &Path, log: &Path) -> R
             return Err(Failure::Failed(format!("FAILED TO START; {} says why", log.display())));
         }
     }
-    Ok(writeln!(io::stdout(), "Starting zookeeper ... STARTED; its log is {}", log.display())?)
+    Ok(writeln!(output::stdout(), "Starting zookeeper ... STARTED; its log is {}", log.display())?)
 }
 
 fn stop(pid_file: &Path) -> Result<(), Failure> {
     let Some(pid) = running(pid_file) else {
-        return Ok(writeln!(io::stdout(), "no zookeeper to stop (see {})", pid_file.display())?);
+        return Ok(writeln!(
+            output::stdout(),
+            "no zookeeper to stop (see {})",
+            pid_file.display()
+        )?);
     };
     let failed =
         |problem: String| Failure::Failed(format!("process {} {problem}", pid.as_raw_nonzero()));
@@ -315,7 +323,7 @@ fn stop(pid_file: &Path) -> Result<(), Failure> {
         std::thread::sleep(POLL_INTERVAL);
     }
     let _ = fs::remove_file(pid_file);
-    Ok(writeln!(io::stdout(), "Stopping zookeeper ... STOPPED")?)
+    Ok(writeln!(output::stdout(), "Stopping zookeeper ... STOPPED")?)
 }
 
 /// The process in the file, if it runs. After a reboot another program may have its ID, so its

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use jangada_listen::BrowserGuard;
 
 /// The front's settings. All members should have the same values, except for `own_address` and
 /// `own_urls`.
@@ -21,8 +22,8 @@ pub struct Settings {
     pub own_address: IpAddr,
     /// The URLs at which agents reach this member's HTTP API.
     pub own_urls: Vec<String>,
-    /// The allowed `Host` headers; empty or `*` for all.
-    pub host_whitelist: Vec<String>,
+    /// Which web pages may send requests.
+    pub browsers: BrowserGuard,
     /// The shortest TTL of a session. Clients rely on Consul's minimum of 10 seconds, so only
     /// simulations lower it.
     pub session_ttl_min: Duration,
@@ -45,7 +46,7 @@ impl Default for Settings {
             check_networks: Vec::new(),
             own_address: Ipv4Addr::LOCALHOST.into(),
             own_urls: Vec::new(),
-            host_whitelist: Vec::new(),
+            browsers: BrowserGuard::default(),
             session_ttl_min: Duration::from_secs(10),
             deregister_after_min: Duration::from_secs(60),
             agent_ttl: Duration::from_secs(20),

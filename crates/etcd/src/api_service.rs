@@ -78,8 +78,8 @@ impl<B: MemberApi> ApiService<B> {
     #[must_use]
     pub fn for_metrics(&self) -> ApiService<B> {
         let context = &self.inner.context;
-        let settings =
-            Settings { host_whitelist: Vec::new(), ..Settings::clone(&context.settings) };
+        let browsers = context.settings.browsers.for_metrics();
+        let settings = Settings { browsers, ..Settings::clone(&context.settings) };
         let context = Context { settings: Arc::new(settings), ..context.clone() };
         let scope = Scope::MetricsAndHealth;
         // A limiter of their own, so that API clients cannot lock out a scraper or a probe.
@@ -193,7 +193,7 @@ impl<B: MemberApi> ApiService<B> {
         if let Some(remote) = client.remote {
             request.extensions_mut().insert(Remote(remote));
         }
-        http_api::answer(context, *scope, client.transport, request).await
+        http_api::answer(context, *scope, client, request).await
     }
 }
 

@@ -1,10 +1,10 @@
-//! Plain HTTP responses and origin checks, shared by the HTTP endpoints, the gateway and the page.
+//! Plain HTTP responses, shared by the HTTP endpoints, the gateway and the page.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderValue, Response, StatusCode, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt, Full};
 
@@ -55,29 +55,6 @@ impl Body for HttpBody {
     fn size_hint(&self) -> SizeHint {
         self.0.size_hint()
     }
-}
-
-/// The value for `Access-Control-Allow-Origin`, if `list` lets the request's origin read responses.
-pub(crate) fn allowed_origin<T>(request: &Request<T>, list: &[String]) -> Option<HeaderValue> {
-    if list.iter().any(|origin| origin == "*") {
-        return Some(HeaderValue::from_static("*"));
-    }
-    let origin = request.headers().get(header::ORIGIN)?;
-    list.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes()).then(|| origin.clone())
-}
-
-/// Whether the client may make a call. Programs may, and so may web pages of the server's own
-/// origin or of one in `list`. CORS headers alone are not enough, because a browser lets any page
-/// send a POST or open a WebSocket.
-pub(crate) fn origin_may_call<T>(request: &Request<T>, list: &[String]) -> bool {
-    let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
-    let host = request.uri().authority().map(|host| host.as_str()).or(text("host"));
-    let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, of)| Some(of) == host);
-    !request.headers().contains_key(header::ORIGIN)
-        || allowed_origin(request, list).is_some()
-        || text("origin").is_some_and(is_own)
-        // Behind a proxy that changes the host.
-        || text("sec-fetch-site") == Some("same-origin")
 }
 
 pub(crate) fn with_type(content_type: &'static str, body: impl Into<HttpBody>) -> HttpResponse {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jangada_listen::Limits;
+use jangada_listen::{BrowserGuard, Limits};
 
 use crate::jwt::Jwt;
 
@@ -89,10 +89,8 @@ pub struct Settings {
     pub grpc_gateway: bool,
     /// What the web UI may do (`--ui`). It is served only together with the gateway.
     pub ui: UiMode,
-    /// The origins allowed to make cross-origin requests (`--cors`); `*` for all.
-    pub cors: Vec<String>,
-    /// The allowed `Host` headers of HTTP requests (`--host-whitelist`); `*` for all.
-    pub host_whitelist: Vec<String>,
+    /// Which web pages may send requests (`--cors` and `--host-whitelist`).
+    pub browsers: BrowserGuard,
     /// Authentication: tokens and passwords.
     pub auth: AuthSettings,
 }
@@ -159,8 +157,7 @@ impl Default for Settings {
             learners_max: 1,
             grpc_gateway: true,
             ui: UiMode::Read,
-            cors: vec!["*".to_owned()],
-            host_whitelist: vec!["*".to_owned()],
+            browsers: BrowserGuard::default(),
             auth: AuthSettings::default(),
         }
     }

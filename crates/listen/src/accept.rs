@@ -15,7 +15,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::watch;
 
-use crate::front::{Connection, Front, Stopping};
+use crate::front::{Connection, Front, Route, Stopping};
 use crate::security::{Security, secure};
 
 /// The idle time before the first TCP keepalive probe, and the interval between probes. It is Go's
@@ -47,16 +47,22 @@ impl ClientListener {
         }
     }
 
-    async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+    async fn accept(&self) -> io::Result<(TcpStream, SocketAddr, Route)> {
         match self {
             ClientListener::Tcp(tcp) => {
-                tcp.accept().await.inspect(|(stream, _)| tune_socket(stream))
+                let (stream, remote) = tcp.accept().await?;
+                tune_socket(&stream);
+                // Linux also takes 0.0.0.0 for the loopback address, and then reports the latter.
+                let is_network =
+                    stream.local_addr().is_ok_and(|own| !own.ip().to_canonical().is_loopback());
+                Ok((stream, remote, if is_network { Route::Network } else { Route::Loopback }))
             }
             // Both kinds of stream need the same system calls from here on. Unix clients share the
             // loopback address's limits.
             ClientListener::Unix(unix) => {
                 let stream = OwnedFd::from(unix.accept().await?.0.into_std()?);
-                Ok((TcpStream::from_std(stream.into())?, (Ipv4Addr::LOCALHOST, 0).into()))
+                let remote = (Ipv4Addr::LOCALHOST, 0).into();
+                Ok((TcpStream::from_std(stream.into())?, remote, Route::UnixSocket))
             }
         }
     }
@@ -79,7 +85,7 @@ pub async fn serve_secured(
             () = &mut stop => break,
             accepted = listener.accept() => accepted,
         };
-        let (stream, remote) = match accepted {
+        let (stream, remote, route) = match accepted {
             Ok(accepted) => accepted,
             Err(error) if concerns_one_connection(&error) => continue,
             Err(error) => {
@@ -93,7 +99,7 @@ pub async fn serve_secured(
         let ends = ends.clone();
         tokio::spawn(async move {
             // Boxed, so that an open connection does not keep the memory of its handshake.
-            let securing = Box::pin(secure(stream, remote, &security, &slot));
+            let securing = Box::pin(secure(stream, (remote, route), &security, &slot));
             let (stream, client) = match slot.share().unless_closed(securing).await {
                 Some(Ok(secured)) => secured,
                 Some(Err(error)) => return rejections.report(remote, &error),

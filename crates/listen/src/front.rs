@@ -60,10 +60,30 @@ impl std::fmt::Debug for Connection {
 pub struct Client {
     /// Whether it uses TLS.
     pub transport: Transport,
+    /// The kind of address to which it has connected.
+    pub route: Route,
     /// The common name of its verified client certificate.
     pub common_name: Option<Arc<str>>,
     /// Its address. Clients on a Unix socket have the loopback address.
     pub remote: Option<SocketAddr>,
+}
+
+impl Client {
+    /// A client before any TLS handshake.
+    pub(crate) fn plain(remote: SocketAddr, route: Route) -> Client {
+        Client { transport: Transport::Plain, route, common_name: None, remote: Some(remote) }
+    }
+}
+
+/// The server's end of a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Route {
+    /// A Unix socket, which no browser reaches.
+    UnixSocket,
+    /// A loopback address, even if the listener is on all addresses.
+    Loopback,
+    /// Any other address.
+    Network,
 }
 
 /// How a connection is secured.

@@ -4,13 +4,14 @@
 //! greedy clients. This crate has them once. A protocol implements [`Front`], and a [`Server`]
 //! hands it each connection that has a slot and has finished TLS. The front then takes what its
 //! requests need from the connection's [`Share`] of the [`Limiter`], and builds its responses
-//! within a [`ResponseMemory`]. A front on HTTP/2 serves the connection with `http2::serve`.
+//! within a [`ResponseMemory`]. A front on HTTP/2 serves the connection with `http2::serve`, and
+//! every front on HTTP first shows each request to a [`BrowserGuard`].
 //!
 //! TLS and HTTP/2 need the features `tls` and `http2`.
 
 mod accept;
+mod browsers;
 mod front;
-mod hosts;
 #[cfg(feature = "http2")]
 pub mod http2;
 mod limiter;
@@ -24,8 +25,8 @@ mod shutdown;
 mod upstreams;
 
 pub use accept::{ClientListener, serve_secured, tune_socket};
-pub use front::{Client, Connection, Front, Stopping, Transport};
-pub use hosts::host_is_allowed;
+pub use browsers::{BadBrowserSetting, BrowserGuard, BrowserRefusal};
+pub use front::{Client, Connection, Front, Route, Stopping, Transport};
 pub use limiter::{
     Action, ClientUsage, ConnectionSlot, Grant, Incident, Limiter, Limits, NoRoom, Resource,
     ResponseMemory, SMALL_BYTES, Share, Usage,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use jangada_tls::{Certificate, Handshakes, Stream};
 use tokio::net::TcpStream;
 
-use crate::front::{Client, Transport};
+use crate::front::{Client, Route, Transport};
 use crate::limiter::ConnectionSlot;
 
 /// How long a TLS handshake may take: several round trips around the globe between loaded hosts.
@@ -32,11 +32,11 @@ pub enum Security {
 /// Performs the TLS handshake, unless TLS is off, or optional and the client begins without it.
 pub(crate) async fn secure(
     stream: TcpStream,
-    remote: SocketAddr,
+    (remote, route): (SocketAddr, Route),
     security: &Security,
     slot: &ConnectionSlot,
 ) -> io::Result<(Stream<TcpStream>, Client)> {
-    let plain = Client { transport: Transport::Plain, common_name: None, remote: Some(remote) };
+    let plain = Client::plain(remote, route);
     let (Security::Tls(handshakes) | Security::Either(handshakes)) = security else {
         return Ok((Stream::Plain(stream), plain));
     };

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use tokio::net::TcpStream;
 
-use crate::front::{Client, Transport};
+use crate::front::{Client, Route};
 use crate::limiter::ConnectionSlot;
 
 /// Whether a listener's connections use TLS. The other choices need the feature `tls`.
@@ -19,9 +19,9 @@ pub enum Security {
 /// Returns the connection as it is, with an anonymous client.
 pub(crate) async fn secure(
     stream: TcpStream,
-    remote: SocketAddr,
+    (remote, route): (SocketAddr, Route),
     _: &Security,
     _: &ConnectionSlot,
 ) -> io::Result<(TcpStream, Client)> {
-    Ok((stream, Client { transport: Transport::Plain, common_name: None, remote: Some(remote) }))
+    Ok((stream, Client::plain(remote, route)))
 }

@@ -1,7 +1,9 @@
 //! Runs a host: its node, its agent, and its port for clients.
 
 use std::io;
+use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -365,8 +367,12 @@ async fn keep_saving<S: Shard>(router: Arc<Router<S>>, path: PathBuf) {
         }
         let saving = tokio::task::spawn_blocking(move || {
             let staged = path.with_extension("new");
-            std::fs::write(&staged, encode_value(&(jangada::digest(&*copy), &*copy))?)?;
-            std::fs::File::open(&staged)?.sync_all()?;
+            // The bounds of ranges are keys of the application.
+            let mut options = std::fs::File::options();
+            let mut file =
+                options.write(true).create(true).truncate(true).mode(0o600).open(&staged)?;
+            file.write_all(&encode_value(&(jangada::digest(&*copy), &*copy))?)?;
+            file.sync_all()?;
             std::fs::rename(staged, path).map(|()| copy)
         });
         match saving.await.unwrap_or_else(|error| Err(error.into())) {

@@ -18,6 +18,7 @@ mod metrics;
 mod monitors;
 pub mod quota;
 pub mod request_text;
+mod stored_tokens;
 
 pub use lease::{LEASES_ASKED_MAX, Lessor, lease_ttl_min};
 pub use lessor_driver::LessorDriver;
@@ -27,3 +28,4 @@ pub use member_api::{ExportError, Exported, MemberApi, Sizes, Store};
 pub use memory::{IndexLimits, MEMORY_LIMIT_MIN, default_memory_budget};
 pub use metrics::{LeaseMetrics, Metrics};
 pub use monitors::{Space, SpaceObservation, spawn_monitors};
+pub use stored_tokens::{STORED_TOKENS, token_deletions, user_of_token};

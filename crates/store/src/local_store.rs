@@ -264,8 +264,12 @@ impl<R: Runtime> Store for KvMember<R> {
         if !self.can_be_repaired() {
             state.tolerate_corruption();
         }
-        let applied_state =
-            jangada::driver::AppliedState::decode(state.record()).unwrap_or_default();
+        // Only a store that has applied nothing has no record.
+        let applied_state = match state.record() {
+            record if record.is_empty() => jangada::driver::AppliedState::default(),
+            record => jangada::driver::AppliedState::decode(record)
+                .expect("the start has read this record, or this program has written it"),
+        };
         let configuration = applied_state.membership.configuration();
         let unconnected = |_| Connection::None;
         let members = membership::members_of(

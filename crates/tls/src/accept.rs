@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::ServerConfig;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::NoServerSessionStorage;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -131,14 +131,10 @@ fn config(settings: &AcceptorSettings, revoked: &Revoked) -> Result<ServerConfig
     let builder = match &settings.trusted {
         None => builder.with_no_client_auth(),
         Some(path) => {
-            let trusted = TrustAnchors::read(path, &settings.passwords.trusted)?;
-            let roots = Arc::clone(&trusted.roots);
-            let by_authority = WebPkiClientVerifier::builder_with_provider(roots, provider)
-                .build()
-                .map_err(|error| TlsError::content(path, "certificates of authorities", error))?;
+            let trusted = TrustAnchors::read(path, &settings.passwords.trusted, &provider)?;
             builder.with_client_cert_verifier(Arc::new(ClientVerifier {
+                subjects: trusted.subjects(),
                 trusted,
-                by_authority,
                 revoked: Arc::clone(revoked),
                 names: settings.names(),
                 admits_anonymous: settings.admits_anonymous,

@@ -73,8 +73,7 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     };
     let (Some(keyword), Ok(value)) = (keyword, attribute.as_str()) else {
         let encoded = attribute.attr_value().to_der_vec().unwrap_or_default();
-        let digits: String = encoded.iter().map(|byte| format!("{byte:02x}")).collect();
-        return format!("{}=#{digits}", keyword.unwrap_or(&oid));
+        return format!("{}=#{}", keyword.unwrap_or(&oid), hex::encode(encoded));
     };
     let inner =
         value.len() - value.trim_start_matches(' ').len()..value.trim_end_matches(' ').len();

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::client::Resumption;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -12,12 +13,12 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::error::TlsError;
-use crate::files::{self, KeyPair};
+use crate::files::KeyPair;
 use crate::key_store::Passwords;
 use crate::protocol::Protocol;
 use crate::reload::Reload;
-use crate::trust_anchors::ServerVerifier;
-use crate::verify::AnyServerVerifier;
+use crate::trust_anchors::TrustAnchors;
+use crate::verify::{AnyServerVerifier, ServerVerifier};
 
 /// Which server certificates to trust.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -110,17 +111,18 @@ fn config(settings: &DialerSettings) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(settings.protocol.versions())
         .map_err(|error| TlsError::Refused(error.to_string()))?;
-    let builder = match &settings.trust {
+    let checks_host = !matches!(settings.trust, Trust::FileForAnyHost(_));
+    let verifier: Arc<dyn ServerCertVerifier> = match &settings.trust {
         Trust::File(path) | Trust::FileForAnyHost(path) => {
-            let mut servers = ServerVerifier::read(path, &settings.passwords.trusted, provider)?;
-            servers.checks_host = matches!(settings.trust, Trust::File(_));
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(servers))
+            let trusted = TrustAnchors::read(path, &settings.passwords.trusted, &provider)?;
+            Arc::new(ServerVerifier { trusted, checks_host })
         }
-        Trust::System => builder.with_root_certificates(files::system_roots()),
-        Trust::Any => builder
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyServerVerifier(provider))),
+        Trust::System => {
+            Arc::new(ServerVerifier { trusted: TrustAnchors::of_system(&provider), checks_host })
+        }
+        Trust::Any => Arc::new(AnyServerVerifier(provider)),
     };
+    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match &settings.own {
         None => builder.with_no_client_auth(),
         Some(own) => {

@@ -4,15 +4,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{CertificateError, InconsistentKeys, RootCertStore};
+use rustls::{CertificateError, InconsistentKeys};
 use x509_parser::asn1_rs::{Any, FromDer};
 
 use crate::certificate::Certificate;
 use crate::error::TlsError;
-use crate::key_store::KeyStore;
+use crate::forms::{RefusedForm, has_short_key};
+use crate::key_store::{KeyStore, Passwords};
+use crate::pem::Pem;
+use crate::protocol::Protocol;
+use crate::trust_anchors::{Purpose, Refusal, TrustAnchors};
+
+/// The labels of PEM's blocks.
+const CERTIFICATES: &[&str] = &["CERTIFICATE"];
+const PRIVATE_KEYS: &[&str] = &["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"];
+const REVOCATION_LISTS: &[&str] = &["X509 CRL"];
+
+/// The blocks that OpenSSL writes beside a key. They hold nothing that TLS needs here.
+const PARAMETERS: &[&str] = &["EC PARAMETERS", "DH PARAMETERS"];
 
 /// A certificate chain and its private key. Both paths may instead name one key store.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,6 +46,22 @@ impl KeyPair {
         Ok(Certificate::read(own).map_err(TlsError::Refused)?.common_name)
     }
 
+    /// Checks that other members would not refuse the certificate for its form, such as a short
+    /// key. Its issuer, its dates and its names are theirs to judge. `trusted` may have its
+    /// authority, whose form then counts too.
+    ///
+    /// # Errors
+    /// The form and its remedy, or why a file cannot be used.
+    pub fn check_form(
+        &self,
+        trusted: Option<&Path>,
+        passwords: &Passwords,
+    ) -> Result<(), TlsError> {
+        let (chain, _) = self.read(&passwords.own)?;
+        let owner = self.certificate.display().to_string();
+        check_form(&owner, &chain, trusted.map(|path| (path, &*passwords.trusted)))
+    }
+
     /// Reads the files, and checks that the key is the certificate's. The check of rustls itself
     /// would refuse a certificate of version 1, which the other side may well accept.
     pub(crate) fn load(
@@ -47,6 +74,10 @@ impl KeyPair {
         let Some((_, own)) = own else {
             return Err(self.refused(&CertificateError::BadEncoding.into()));
         };
+        if has_short_key(&own) {
+            let (file, form) = (self.certificate.display(), RefusedForm::ShortRsaKey);
+            return Err(TlsError::Refused(format!("{file}: {form}")));
+        }
         let completed = with_public_key(&key, &own.public_key().subject_public_key.data);
         let load = |key| provider.key_provider.load_private_key(key);
         let key = load(key).or_else(|error| completed.and_then(|key| load(key).ok()).ok_or(error));
@@ -67,8 +98,18 @@ impl KeyPair {
             let problem = "none has the password of the store";
             return store.own.ok_or_else(|| TlsError::content(&self.key, "a private key", problem));
         }
-        let key = PrivateKeyDer::from_pem_slice(&bytes)
-            .map_err(|error| TlsError::content(&self.key, "a private key in PEM", error))?;
+
+        let unusable = |problem| TlsError::content(&self.key, "a private key in PEM", problem);
+        let pem = Pem::split(&self.key, &bytes)?;
+        if pem.has_encrypted_key() {
+            return Err(unusable("the key has a passphrase; 'openssl pkey' writes it without"));
+        }
+        pem.warn_of_others(&[PRIVATE_KEYS, CERTIFICATES, PARAMETERS]);
+        let mut keys = pem.decode(PRIVATE_KEYS)?.into_iter();
+        let key = keys.next().ok_or_else(|| unusable("there is none"))?;
+        if keys.next().is_some() {
+            tracing::warn!(file = %self.key.display(), "only the first private key is used");
+        }
         Ok((chain, key))
     }
 
@@ -119,52 +160,94 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::File { path: path.to_owned(), error })
 }
 
-/// The certificates of a file that needs no password; at least one.
-pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    trusted(path, "")
+/// Fails if a member would refuse `chain` for its form. `owner` says whose chain it is, and
+/// `trusted` is a file of authorities with its password.
+///
+/// # Errors
+/// The form and its remedy, or why the file cannot be used.
+pub fn check_form(
+    owner: &str,
+    chain: &[CertificateDer<'_>],
+    trusted: Option<(&Path, &str)>,
+) -> Result<(), TlsError> {
+    let Some((leaf, intermediates)) = chain.split_first() else { return Ok(()) };
+    let provider = Protocol::default().provider();
+    let anchors = match trusted {
+        Some((path, password)) => TrustAnchors::read(path, password, &provider)?,
+        None => TrustAnchors::none(&provider),
+    };
+
+    // The check of the usage comes early, and could hide the form. One of the two passes it.
+    for purpose in [Purpose::Server, Purpose::Client] {
+        if let Err(Refusal::Form(form)) =
+            anchors.verify(leaf, intermediates, UnixTime::now(), purpose)
+        {
+            return Err(TlsError::Refused(format!("members would refuse {owner}: {form}")));
+        }
+    }
+    Ok(())
 }
 
-/// All certificates of a PEM file, or the trusted ones of a key store; at least one.
+/// The certificates of a file that needs no password; at least one.
+///
+/// # Errors
+/// The file cannot be read, is damaged, or has no certificate.
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    Ok(read_certificates(path, "")?.0)
+}
+
+/// All certificates of a PEM file, or the trusted ones of a key store; at least one. Unlike
+/// [`certificates`], which monitors call again and again, this warns of other blocks.
 pub(crate) fn trusted(
     path: &Path,
     password: &str,
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    const EXPECTED: &str = "certificates in PEM";
+    let (found, pem) = read_certificates(path, password)?;
+    if let Some(pem) = pem {
+        pem.warn_of_others(&[CERTIFICATES, PRIVATE_KEYS, PARAMETERS]);
+    }
+    Ok(found)
+}
+
+fn read_certificates<'a>(
+    path: &'a Path,
+    password: &str,
+) -> Result<(Vec<CertificateDer<'static>>, Option<Pem<'a>>), TlsError> {
     let bytes = read(path)?;
-    let found: Vec<_> = match KeyStore::decode(path, &bytes, password)? {
-        Some(store) => store.trusted,
-        None => CertificateDer::pem_slice_iter(&bytes)
-            .collect::<Result<_, _>>()
-            .map_err(|error| TlsError::content(path, EXPECTED, error))?,
+    let (found, pem) = match KeyStore::decode(path, &bytes, password)? {
+        Some(store) => (store.trusted, None),
+        None => {
+            let pem = Pem::split(path, &bytes)?;
+            (pem.decode(CERTIFICATES)?, Some(pem))
+        }
     };
-    match found.is_empty() {
-        true => Err(TlsError::content(path, EXPECTED, "there is none")),
-        false => Ok(found),
+    if found.is_empty() {
+        return Err(TlsError::content(path, "certificates in PEM", "there is none"));
     }
+    Ok((found, pem))
 }
 
-pub(crate) fn system_roots() -> RootCertStore {
-    let mut roots = RootCertStore::empty();
-    // Distributions may ship certificates that rustls cannot use. They are skipped.
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    roots
-}
-
-/// The serial numbers in a certificate revocation list, in PEM or DER. As in etcd, neither the
-/// list's signature nor its age is checked, because the file is local.
+/// The serial numbers in certificate revocation lists, in PEM or DER. As in etcd, neither a list's
+/// signature nor its age is checked, because the file is local.
 pub(crate) fn revoked(path: &Path) -> Result<Vec<Vec<u8>>, TlsError> {
+    let unusable = |problem: &dyn std::fmt::Display| {
+        TlsError::content(path, "lists of revoked certificates in PEM or DER", problem)
+    };
     let bytes = read(path)?;
-    let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)
-        .collect::<Result<_, _>>()
-        .unwrap_or_default();
-    if lists.is_empty() {
-        lists.push(CertificateRevocationListDer::from(bytes));
+    let pem = Pem::split(path, &bytes)?;
+    pem.warn_of_others(&[REVOCATION_LISTS, CERTIFICATES]);
+    let lists: Vec<CertificateRevocationListDer> = pem.decode(REVOCATION_LISTS)?;
+    let der =
+        if pem.is_empty() { bytes } else { lists.iter().flat_map(|list| list.to_vec()).collect() };
+    if der.is_empty() {
+        return Err(unusable(&"there is none"));
     }
+
     let mut serials = Vec::new();
-    for list in lists {
-        let (_, list) = x509_parser::parse_x509_crl(&list).map_err(|error| {
-            TlsError::content(path, "a list of revoked certificates in PEM or DER", error)
-        })?;
+    let mut rest = &der[..];
+    while !rest.trim_ascii().is_empty() {
+        let list;
+        (rest, list) = x509_parser::parse_x509_crl(rest).map_err(|error| unusable(&error))?;
         serials.extend(list.iter_revoked_certificates().map(|entry| entry.raw_serial().to_vec()));
     }
     Ok(serials)

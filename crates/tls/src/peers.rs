@@ -51,8 +51,10 @@ impl PeerSecurity {
     /// handshakes.
     ///
     /// # Errors
-    /// A file cannot be read or used, or the system refuses a thread.
+    /// A file cannot be read or used, other members would refuse the certificate's form, or the
+    /// system refuses a thread.
     pub fn mutual(own: KeyPair, trusted: &Path) -> Result<PeerSecurity, TlsError> {
+        own.check_form(Some(trusted), &crate::Passwords::default())?;
         let acceptor = Acceptor::open(AcceptorSettings {
             own: own.clone(),
             trusted: Some(trusted.to_owned()),

@@ -1,28 +1,36 @@
-//! Trust anchors: the authorities and self-signed certificates in a file.
+//! Trust anchors, and the verification of a chain against them.
 //!
-//! `openssl req -x509` marks its certificate as an authority's, which RFC 5280 does not allow for a
-//! connection. Like Go and etcd, this module accepts it if the trusted file contains the
-//! certificate itself.
+//! webpki verifies the chain. As in Go, a certificate also counts if the trusted file contains that
+//! certificate itself, and the usage "any" allows each side of a connection.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
+use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime};
+use rustls::{CertificateError, DistinguishedName, Error, OtherError, RootCertStore};
+use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeId, KeyPurposeIdIter, KeyUsage};
+use x509_parser::certificate::X509Certificate;
 use x509_parser::time::ASN1Time;
 
 use crate::error::TlsError;
 use crate::files;
+use crate::forms::{RefusedForm, has_short_key};
+use crate::relaxed::{OverOriginals, Place, Relaxed};
 
-/// The certificates of a trusted file, both as roots for rustls and in their encoded form.
+/// `anyExtendedKeyUsage` in DER: 2.5.29.37.0.
+const ANY_USAGE: KeyPurposeId<'static> = KeyPurposeId::new(&[0x55, 0x1d, 0x25, 0x00]);
+
+/// The most presented certificates that are considered. webpki builds no longer chain, and each one
+/// costs a parse.
+const CHAIN_MAX: usize = 32;
+
+/// The trusted certificates, both as roots for webpki and in their encoded form.
 #[derive(Debug)]
 pub(crate) struct TrustAnchors {
-    pub(crate) roots: Arc<RootCertStore>,
+    roots: RootCertStore,
     certificates: Vec<CertificateDer<'static>>,
+    pub(crate) algorithms: WebPkiSupportedAlgorithms,
 }
 
 /// The side of a connection for which a certificate must be valid (extended key usage).
@@ -32,21 +40,106 @@ pub(crate) enum Purpose {
     Server,
 }
 
-impl TrustAnchors {
-    pub(crate) fn read(path: &Path, password: &str) -> Result<TrustAnchors, TlsError> {
-        let certificates = files::trusted(path, password)?;
-        let mut roots = RootCertStore::empty();
-        for certificate in &certificates {
-            roots
-                .add(certificate.clone())
-                .map_err(|error| TlsError::content(path, "certificates of authorities", error))?;
+/// Why a chain is not trusted.
+#[derive(Debug)]
+pub(crate) enum Refusal {
+    Form(RefusedForm),
+    Other(Error),
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Error {
+        match refusal {
+            Refusal::Form(form) => Error::Other(OtherError(Arc::new(form))),
+            Refusal::Other(error) => error,
         }
-        Ok(TrustAnchors { roots: Arc::new(roots), certificates })
+    }
+}
+
+impl TrustAnchors {
+    pub(crate) fn read(
+        path: &Path,
+        password: &str,
+        provider: &CryptoProvider,
+    ) -> Result<TrustAnchors, TlsError> {
+        let mut anchors = TrustAnchors::none(provider);
+        anchors.certificates = files::trusted(path, password)?;
+        for certificate in &anchors.certificates {
+            let added = anchors.roots.add(certificate.clone());
+            added.map_err(|error| TlsError::content(path, "certificates of authorities", error))?;
+        }
+        Ok(anchors)
+    }
+
+    /// The authorities that the operating system trusts.
+    pub(crate) fn of_system(provider: &CryptoProvider) -> TrustAnchors {
+        let mut anchors = TrustAnchors::none(provider);
+        // Distributions may ship certificates that rustls cannot use. They are skipped.
+        anchors.roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        anchors
+    }
+
+    pub(crate) fn none(provider: &CryptoProvider) -> TrustAnchors {
+        let algorithms = provider.signature_verification_algorithms;
+        TrustAnchors { roots: RootCertStore::empty(), certificates: Vec::new(), algorithms }
+    }
+
+    pub(crate) fn subjects(&self) -> Vec<DistinguishedName> {
+        self.roots.subjects()
+    }
+
+    /// Verifies everything about a presented chain but its names and its revocation.
+    pub(crate) fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+        purpose: Purpose,
+    ) -> Result<(), Refusal> {
+        if parse(leaf).is_some_and(|leaf| has_short_key(&leaf)) {
+            return Err(Refusal::Form(RefusedForm::ShortRsaKey));
+        }
+
+        let intermediates = &intermediates[..intermediates.len().min(CHAIN_MAX)];
+        let mut chain = vec![Relaxed::new(leaf, Place::Leaf)];
+        chain.extend(intermediates.iter().map(|issuer| Relaxed::new(issuer, Place::Issuer)));
+        let refuse = |error| self.explain(error, leaf, intermediates);
+        let end_entity = EndEntityCert::try_from(&chain[0].copy).map_err(refuse)?;
+        if self.trusts_directly(leaf, now, purpose).map_err(Refusal::Other)? {
+            return Ok(());
+        }
+
+        let over_originals = |algorithm| OverOriginals { algorithm, chain: &chain };
+        let algorithms = Vec::from_iter(self.algorithms.all.iter().copied().map(over_originals));
+        let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
+            algorithms.iter().map(|algorithm| algorithm as _).collect();
+        let issuers = Vec::from_iter(chain[1..].iter().map(|issuer| issuer.copy.clone()));
+        end_entity
+            .verify_for_usage(&algorithms, &self.roots.roots, &issuers, now, purpose, None, None)
+            .map(drop)
+            .map_err(refuse)
+    }
+
+    /// Names the form of the chain if that is the cause of webpki's `error`.
+    fn explain(
+        &self,
+        error: webpki::Error,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Refusal {
+        let chain =
+            Vec::from_iter(parse(leaf).into_iter().chain(intermediates.iter().filter_map(parse)));
+        let mut authorities = Vec::from_iter(self.certificates.iter().filter_map(parse));
+        authorities.retain(|trusted| chain.iter().any(|own| own.issuer() == trusted.subject()));
+        match RefusedForm::behind(&error, &chain, &authorities) {
+            Some(form) => Refusal::Form(form),
+            None => Refusal::Other(as_in_rustls(error).into()),
+        }
     }
 
     /// Whether the file contains the certificate itself. It then needs no authority's signature,
     /// but must be valid now and for this purpose.
-    pub(crate) fn trusts_directly(
+    fn trusts_directly(
         &self,
         presented: &CertificateDer<'_>,
         now: UnixTime,
@@ -83,78 +176,41 @@ impl TrustAnchors {
     }
 }
 
-/// Verifies server certificates: one in the trusted file itself, or one signed by a CA in it.
-#[derive(Debug)]
-pub(crate) struct ServerVerifier {
-    trusted: TrustAnchors,
-    by_authority: Arc<WebPkiServerVerifier>,
-    /// Whether the certificate must be for the dialled host.
-    pub(crate) checks_host: bool,
-}
-
-impl ServerVerifier {
-    pub(crate) fn read(
-        path: &Path,
-        password: &str,
-        provider: Arc<CryptoProvider>,
-    ) -> Result<ServerVerifier, TlsError> {
-        let trusted = TrustAnchors::read(path, password)?;
-        let roots = Arc::clone(&trusted.roots);
-        let by_authority = WebPkiServerVerifier::builder_with_provider(roots, provider)
-            .build()
-            .map_err(|error| TlsError::content(path, "certificates of authorities", error))?;
-        Ok(ServerVerifier { trusted, by_authority, checks_host: true })
-    }
-}
-
-impl ServerCertVerifier for ServerVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        use CertificateError::{NotValidForName, NotValidForNameContext};
-        let ServerVerifier { trusted, by_authority, checks_host } = self;
-        let verified = if trusted.trusts_directly(end_entity, now, Purpose::Server)? {
-            let parsed = ParsedCertificate::try_from(end_entity)?;
-            rustls::client::verify_server_name(&parsed, server_name)
-        } else {
-            by_authority
-                .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
-                .map(drop)
+impl ExtendedKeyUsageValidator for Purpose {
+    fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
+        let required = match self {
+            Purpose::Client => KeyUsage::client_auth(),
+            Purpose::Server => KeyUsage::server_auth(),
         };
-        match verified {
-            // The name is checked last, so all else was in order.
-            Err(Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }))
-                if !checks_host => {}
-            verified => verified?,
+        let usages: Vec<_> = usages.collect::<Result<_, _>>()?;
+        let present = Vec::from_iter(usages.iter().map(KeyPurposeId::to_decoded_oid));
+        let is_named = present.iter().any(|usage| required.oid_values().eq(usage.iter().copied()));
+        if usages.is_empty() || usages.contains(&ANY_USAGE) || is_named {
+            return Ok(());
         }
-        Ok(ServerCertVerified::assertion())
+        let context = webpki::RequiredEkuNotFoundContext { required, present };
+        Err(webpki::Error::RequiredEkuNotFoundContext(context))
     }
+}
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.by_authority.verify_tls12_signature(message, certificate, signed)
-    }
+pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+    x509_parser::parse_x509_certificate(der).ok().map(|(_, parsed)| parsed)
+}
 
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.by_authority.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.by_authority.supported_verify_schemes()
+/// The error for which rustls sends the fitting alert.
+fn as_in_rustls(error: webpki::Error) -> CertificateError {
+    use webpki::Error as E;
+    match error {
+        E::BadDer | E::BadDerTime | E::TrailingData(_) => CertificateError::BadEncoding,
+        E::CertNotValidYet { time, not_before } => {
+            CertificateError::NotValidYetContext { time, not_before }
+        }
+        E::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
+        E::InvalidCertValidity => CertificateError::Expired,
+        E::UnknownIssuer => CertificateError::UnknownIssuer,
+        E::InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        E::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
+        other => CertificateError::Other(OtherError(Arc::new(other))),
     }
 }
 
@@ -166,7 +222,11 @@ mod tests {
         BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair, date_time_ymd,
     };
 
+    use rustls::client::danger::ServerCertVerifier;
+    use rustls::pki_types::ServerName;
+
     use super::*;
+    use crate::verify::ServerVerifier;
 
     /// A certificate like those of `openssl req -x509`, with these purposes, valid in 2026.
     fn certificate(purposes: &[ExtendedKeyUsagePurpose]) -> rcgen::Certificate {
@@ -193,7 +253,8 @@ mod tests {
         let path = folder.path().join("trusted.pem");
         std::fs::write(&path, own.pem() + &for_clients.pem()).expect("it can be written");
         let provider = crate::Protocol::default().provider();
-        let servers = ServerVerifier::read(&path, "", provider).expect("it holds certificates");
+        let trusted = TrustAnchors::read(&path, "", &provider).expect("it holds certificates");
+        let servers = ServerVerifier { trusted, checks_host: true };
         let name = |name: &'static str| ServerName::try_from(name).expect("it is a name");
         let judge = |presented: &rcgen::Certificate, host, seconds| {
             servers

@@ -1,10 +1,10 @@
-//! Certificate verification: of clients, and of servers when any certificate is accepted.
+//! What rustls asks of the certificates of clients and servers: their chains, names and signatures.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -13,7 +13,39 @@ use rustls::{
 };
 
 use crate::certificate::{Certificate, serial};
-use crate::trust_anchors::{Purpose, TrustAnchors};
+use crate::forms::short_wildcards;
+use crate::relaxed::{Place, Relaxed};
+use crate::trust_anchors::{Purpose, TrustAnchors, parse};
+
+/// The methods that the traits for both sides have alike. They check that the other side has the
+/// key of its certificate.
+macro_rules! verify_handshakes {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            let Relaxed { copy, .. } = &Relaxed::new(certificate, Place::Leaf);
+            verify_tls12_signature(message, copy, signed, &self.trusted.algorithms)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            let Relaxed { copy, .. } = &Relaxed::new(certificate, Place::Leaf);
+            verify_tls13_signature(message, copy, signed, &self.trusted.algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.trusted.algorithms.supported_schemes()
+        }
+    };
+}
 
 /// The serial numbers of revoked certificates.
 pub(crate) type Revoked = Arc<HashSet<Vec<u8>>>;
@@ -22,7 +54,8 @@ pub(crate) type Revoked = Arc<HashSet<Vec<u8>>>;
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
     pub(crate) trusted: TrustAnchors,
-    pub(crate) by_authority: Arc<dyn ClientCertVerifier>,
+    /// The trusted authorities, by which a client chooses its certificate.
+    pub(crate) subjects: Vec<DistinguishedName>,
     pub(crate) revoked: Revoked,
     pub(crate) names: AllowedNames,
     pub(crate) admits_anonymous: bool,
@@ -52,10 +85,9 @@ impl AllowedNames {
             }
         }
         if !host_names.is_empty() {
-            let parsed = ParsedCertificate::try_from(presented)?;
             let is_for = |name: &String| {
                 ServerName::try_from(name.as_str())
-                    .is_ok_and(|name| rustls::client::verify_server_name(&parsed, &name).is_ok())
+                    .is_ok_and(|name| check_name(presented, &name).is_ok())
             };
             if !host_names.iter().any(is_for) {
                 let allowed = host_names.join(", ");
@@ -64,6 +96,21 @@ impl AllowedNames {
         }
         Ok(())
     }
+}
+
+/// Fails unless a certificate is for this host. webpki knows only wildcards before two labels or
+/// more, because nobody may own `*.com`. A private authority may well issue `*.etcd`, as for the
+/// pods of a StatefulSet, and Go accepts that.
+fn check_name(presented: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
+    if let ServerName::DnsName(name) = name
+        && let Some((_, domain)) = name.as_ref().trim_end_matches('.').split_once('.')
+        && let Some(parsed) = parse(presented)
+        && short_wildcards(&parsed).any(|own| own.eq_ignore_ascii_case(domain))
+    {
+        return Ok(());
+    }
+    let Relaxed { copy, .. } = &Relaxed::new(presented, Place::Leaf);
+    rustls::client::verify_server_name(&ParsedCertificate::try_from(copy)?, name)
 }
 
 /// Fails if a certificate of the chain is revoked. Unless the list is empty, a certificate that
@@ -85,7 +132,7 @@ impl ClientCertVerifier for ClientVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.by_authority.root_hint_subjects()
+        &self.subjects
     }
 
     fn verify_client_cert(
@@ -94,37 +141,40 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = if self.trusted.trusts_directly(end_entity, now, Purpose::Client)? {
-            ClientCertVerified::assertion()
-        } else {
-            self.by_authority.verify_client_cert(end_entity, intermediates, now)?
-        };
+        self.trusted.verify(end_entity, intermediates, now, Purpose::Client)?;
         check_unrevoked(&self.revoked, std::iter::once(end_entity).chain(intermediates))?;
         self.names.check(end_entity)?;
-        Ok(verified)
+        Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
+    verify_handshakes!();
+}
+
+/// Verifies server certificates: their authority, and then their name.
+#[derive(Debug)]
+pub(crate) struct ServerVerifier {
+    pub(crate) trusted: TrustAnchors,
+    /// Whether the certificate must be for the dialled host.
+    pub(crate) checks_host: bool,
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
         &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.by_authority.verify_tls12_signature(message, certificate, signed)
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.trusted.verify(end_entity, intermediates, now, Purpose::Server)?;
+        if self.checks_host {
+            check_name(end_entity, server_name)?;
+        }
+        Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.by_authority.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.by_authority.supported_verify_schemes()
-    }
+    verify_handshakes!();
 }
 
 /// Accepts any server, as etcd does for certificates that members create themselves. This protects

@@ -206,7 +206,8 @@ async fn post_json(socket: &mut Socket, is_over: impl Fn() -> bool) {
     let operation = r#"{"request_range":{"key":"YQ==","range_end":"Yg==","limit":"1"}}"#;
     let body = format!(r#"{{"success":[{}]}}"#, [operation; OPERATIONS].join(","));
     let length = body.len();
-    let head = format!("POST /v3/kv/txn HTTP/1.1\r\nHost: a\r\nContent-Length: {length}\r\n\r\n");
+    let head =
+        format!("POST /v3/kv/txn HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n");
     let request = [head, body].concat();
     let mut answer = [0; 4096];
     while !is_over() && send(socket, request.as_bytes()).await {

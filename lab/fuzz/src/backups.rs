@@ -28,8 +28,8 @@ pub fn check(data: &[u8]) {
     }
     let _ = (TimelineId::parse(&text), serde_json::from_slice::<Link>(data));
 
-    let lineage = Lineage::decode(data);
-    assert_eq!(Lineage::decode(lineage.encode().as_bytes()), lineage, "a lineage round-trips");
+    let Ok(lineage) = Lineage::decode(data) else { return };
+    assert_eq!(Lineage::decode(lineage.encode().as_bytes()), Ok(lineage), "a lineage round-trips");
 }
 
 /// Valid inputs: an incremental backup with each kind of record, names, and a lineage.

@@ -238,7 +238,7 @@ impl Cluster {
     }
 
     pub(crate) fn lineage(&self) -> Lineage {
-        Lineage::decode(&self.reference.reader().read().lineage())
+        Lineage::decode(&self.reference.reader().read().lineage()).expect("a member has written it")
     }
 
     fn leads(&self, member: &Member) -> bool {

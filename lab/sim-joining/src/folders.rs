@@ -157,16 +157,12 @@ impl FileSystem for Folders {
         self.change(|entries| drop(entries.insert(path.to_owned(), Some(whole))))
     }
 
-    fn create_folder(&self, path: &Path) -> io::Result<()> {
-        self.add(path, None)
-    }
-
     fn create_private_folder(&self, path: &Path) -> io::Result<()> {
         if self.exists(path)? {
             return Ok(());
         }
         path.parent().map_or(Ok(()), |parent| self.create_private_folder(parent))?;
-        self.create_folder(path)
+        self.add(path, None)
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {

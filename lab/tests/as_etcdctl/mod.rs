@@ -17,7 +17,7 @@ use crate::support::{run, until, users};
 const LIMIT: Duration = Duration::from_secs(600);
 
 /// Makes a directory in `home` with links to the binary, as the image has them.
-fn links_in(home: &Path) -> PathBuf {
+pub(crate) fn links_in(home: &Path) -> PathBuf {
     let folder = home.join("links");
     std::fs::create_dir_all(&folder).expect("a directory can be made");
     for name in ["etcdctl", "etcdutl"].map(|name| folder.join(name)) {

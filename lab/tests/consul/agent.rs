@@ -127,20 +127,15 @@ fn a_blocking_query_follows_its_agent_away_from_a_paused_member() {
     });
 }
 
-/// Patroni 4.1 always sets `EnableTagOverride`, and registers again with its new role as a tag.
+/// Patroni always sets `EnableTagOverride`, and registers again with its new role as a tag.
 #[test]
 fn overridden_tags_stay_until_the_service_registers_others() {
     run(LIMIT, async {
         let (cluster, members) = start(Plan::new(Program::Jangada, 1)).await;
         let (_process, agent) = start_agent(&cluster, &members, "--data-dir=a").await;
-        let service = |tag, port| {
-            json!({
-                "Name": "pg", "Service": "pg", "Port": port,
-                "Tags": [tag], "EnableTagOverride": true,
-            })
-        };
+        let service = |name_field: &str, tag, port| json!({name_field: "pg", "Port": port, "Tags": [tag], "EnableTagOverride": true});
         let register = async |tag, port| {
-            agent.put("agent/service/register", service(tag, port)).await;
+            agent.put("agent/service/register", service("Name", tag, port)).await;
             until(async || {
                 let mut found = agent.get("catalog/service/pg").await[0].take();
                 (found["ServicePort"] == port).then(|| found["ServiceTags"][0].take())
@@ -148,12 +143,9 @@ fn overridden_tags_stay_until_the_service_registers_others() {
             .await
         };
         register("replica", 1).await;
-        agent
-            .put(
-                "catalog/register",
-                json!({"Node": "n1", "SkipNodeUpdate": true, "Service": service("canary", 1)}),
-            )
-            .await;
+        let canary = service("Service", "canary", 1);
+        let entry = json!({"Node": "n1", "SkipNodeUpdate": true, "Service": canary});
+        agent.put("catalog/register", entry).await;
         assert_eq!(register("replica", 2).await, "canary");
         assert_eq!(register("primary", 3).await, "primary");
     });

@@ -28,7 +28,7 @@ pub(crate) struct Consul {
 }
 
 /// Starts members whose checks may reach 127.0.0.1, and no other address.
-async fn start(plan: Plan) -> (Cluster, Vec<Consul>) {
+pub(crate) async fn start(plan: Plan) -> (Cluster, Vec<Consul>) {
     let mut cluster = plan.prepare();
     let mut clients = Vec::new();
     for member in 0..cluster.members.len() {
@@ -44,7 +44,7 @@ async fn start(plan: Plan) -> (Cluster, Vec<Consul>) {
     (cluster, clients)
 }
 
-async fn start_one() -> (Cluster, Consul) {
+pub(crate) async fn start_one() -> (Cluster, Consul) {
     let (cluster, mut clients) = start(Plan::new(Program::Jangada, 1)).await;
     (cluster, clients.remove(0))
 }
@@ -62,15 +62,15 @@ impl Consul {
         if response.body.is_empty() { Value::Null } else { response.json() }
     }
 
-    async fn get(&self, path: &str) -> Value {
+    pub(crate) async fn get(&self, path: &str) -> Value {
         self.call("GET", path, "").await
     }
 
-    async fn put(&self, path: &str, body: impl ToString) -> Value {
+    pub(crate) async fn put(&self, path: &str, body: impl ToString) -> Value {
         self.call("PUT", path, body).await
     }
 
-    async fn refuses(
+    pub(crate) async fn refuses(
         &self,
         method: &str,
         path: &str,

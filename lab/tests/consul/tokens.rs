@@ -150,3 +150,24 @@ fn a_record_that_names_another_key_than_its_own_counts_as_malformed() {
         assert_eq!(consul.get("catalog/service/db").await[0]["Node"], "n2");
     });
 }
+
+#[test]
+fn a_token_dies_with_its_user() {
+    run(LIMIT, async {
+        let (cluster, clients) = start(Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4)).await;
+        let ada = Consul { token: "secret", ..clients[0].clone() };
+        add_user(&cluster, "ada", &[("READWRITE", "kv/app")]).await;
+        cluster.client(0).put_key(TOKEN_KEY, "ada").await.expect("a write");
+        users::enable(&mut users::users(&cluster, 0)).await;
+        ada.put("kv/app/a", "x").await;
+
+        for (method, request) in [
+            ("auth/user/delete", json!({"name": "ada"})),
+            ("auth/user/add", json!({"name": "ada", "options": {"no_password": true}})),
+            ("auth/user/grant", json!({"user": "ada", "role": "ada"})),
+        ] {
+            call_etcd(&cluster, &users::login(&cluster, 0).await, method, request).await;
+        }
+        ada.refuses("GET", "kv/app/a", "", 403, "ACL not found").await;
+    });
+}

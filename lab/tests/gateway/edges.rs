@@ -38,9 +38,8 @@ pub(crate) async fn compare(version: &str, theirs: &Cluster, ours: &Cluster) {
                 let found = ours.ask(method, path, &headers, body).await;
                 let what = format!("{method} {path} {headers:?} compared with etcd {version}");
                 // etcd executes such a call, and only hides the response from the page.
-                let is_blind =
-                    method == "POST" && ["https://b.example:443", "null"].contains(&origin);
-                let status = if is_blind && etcd.status == 200 { 403 } else { etcd.status };
+                let is_foreign = ["https://b.example:443", "null"].contains(&origin);
+                let status = if is_foreign && etcd.status != 421 { 403 } else { etcd.status };
                 assert_eq!(found.status, status, "{what}");
                 for name in CORS {
                     assert_eq!(found.headers.get(name), etcd.headers.get(name), "{name}: {what}");

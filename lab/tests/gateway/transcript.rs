@@ -162,7 +162,7 @@ const OTHERS: &[(&str, &str, (&str, &str), Known)] = &[
     ("/v3/kv/range", "GET", ("accept", "*/*"), Equal),
     ("/v3/kv/range", "PUT", ("accept", "*/*"), Equal),
     ("/v3/kv/range", "DELETE", ("accept", "*/*"), Equal),
-    ("/v3/kv/range", "OPTIONS", ("origin", "http://a.example"), Equal),
+    ("/v3/kv/range", "OPTIONS", ("accept", "*/*"), Equal),
     ("/v3/kv/range", "POST", ("content-type", "text/plain"), Equal),
     ("/v3/kv/range", "POST", ("grpc-timeout", "1n"), Equal),
     ("/v3/kv/range", "POST", ("grpc-timeout", "junk"), Equal),

@@ -602,7 +602,7 @@ fn the_page_is_read_only_closed_to_other_origins_and_can_be_switched_off() {
     run(LIMIT, async {
         let metrics = format!("http://127.0.0.1:{}", free_port());
         let plan = Plan::new(Program::Jangada, 1).flag("listen-metrics-urls", &metrics);
-        let mut cluster = plan.flag("host-whitelist", "127.0.0.1").start().await;
+        let mut cluster = plan.flag("cors", "http://other").start().await;
         let api = Api::of(&cluster, 0);
         let page = api.get("/").await;
         let policy = page.headers["content-security-policy"].to_str().expect("it is text");

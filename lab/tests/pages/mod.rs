@@ -3,5 +3,6 @@
 //! `JANGADA_REWRITE=1` updates `docs/screenshots`.
 
 pub(crate) mod browser;
+mod foreign;
 mod live;
 mod play;

@@ -1,6 +1,7 @@
 //! TLS with real processes.
 
 mod commands;
+mod forms;
 
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};

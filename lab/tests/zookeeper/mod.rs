@@ -662,7 +662,7 @@ fn dev_starts_an_ensemble_whose_page_shows_the_tree_and_the_sessions() {
             .expect("it is open");
         let mut status = [0; 12];
         tokio::io::AsyncReadExt::read_exact(&mut foreign, &mut status).await.expect("it answers");
-        assert_eq!(&status, b"HTTP/1.1 403", "another site's page must not read nodes");
+        assert_eq!(&status, b"HTTP/1.1 421", "another site's page must not read nodes");
 
         if let Some(browser) = Browser::start().await {
             browser.open(&format!("{url}/")).await;

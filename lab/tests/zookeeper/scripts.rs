@@ -142,6 +142,7 @@ fn bitnamis_chart_is_live_alone_and_ready_only_with_a_quorum() {
                 second.line
             ));
             let flags = "-Xms1024m -Xmx1024m -Dzookeeper.electionPortBindRetry=0 \
+                         -Dzookeeper.sessionRequireClientSASLAuth=false \
                          -Djava.security.auth.login.config=conf/zoo_jaas.conf";
             container.write("conf/java.env", &format!("export JVMFLAGS='{flags}'"));
             let users = r#"Server { DigestLoginModule required user_ann="secret"; };"#;

@@ -27,6 +27,8 @@ kind: Job
 metadata:
   {{- include "jangada.metadata" (list . "-init") | nindent 2 }}
 spec:
+  # The command gives up after a minute without any member, and a volume can take far longer.
+  backoffLimit: 1000
   template:
     metadata:
       labels:

@@ -52,6 +52,12 @@ pub(crate) struct Agent {
     /// Addresses to listen on for DNS queries, separated by commas [default: 127.0.0.1:8600]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) listen_dns: Vec<SocketAddr>,
+    /// Origins of web pages that may call the API, separated by commas; * allows all
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    pub(crate) cors: Vec<String>,
+    /// Host names that HTTP requests may use, besides IP addresses and the names of this machine
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    pub(crate) host_whitelist: Vec<String>,
     /// Remove this node from the catalog when the agent is stopped
     #[arg(long)]
     pub(crate) leave_on_terminate: bool,

@@ -49,6 +49,12 @@ impl Login {
         Some((name, password.unwrap_or_default()))
     }
 
+    /// Whether there is a password, but no user to whom it belongs.
+    pub(crate) fn lacks_user(&self) -> bool {
+        self.password.as_ref().is_some_and(|password| !password.is_empty())
+            && self.given().is_none()
+    }
+
     /// Prompts for a missing password.
     pub(crate) fn complete<E>(
         &mut self,

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use clap::Args;
 use jangada_server::config::discovery::Discovery;
 
+use super::variables;
+
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Discover {
     /// Find the endpoints in the DNS SRV records of this domain
@@ -47,14 +49,17 @@ impl Discover {
 
     /// Whether the gateway must verify the certificates of discovered endpoints.
     pub(crate) fn needs_verification(&self) -> bool {
-        self.discovery_srv.is_some() && self.insecure_discovery != Some(true)
+        let has_domain = self.discovery_srv.is_some() || variables::text("DISCOVERY_SRV").is_some();
+        let is_insecure =
+            self.insecure_discovery.or_else(|| variables::switch("INSECURE_DISCOVERY"));
+        has_domain && is_insecure != Some(true)
     }
 
     /// Queries DNS if a domain was given.
     pub(crate) fn find(&self) -> Result<Option<Found>, String> {
-        let domain = self.discovery_srv.clone().or_else(|| variable("DISCOVERY_SRV"));
+        let domain = self.discovery_srv.clone().or_else(|| variables::text("DISCOVERY_SRV"));
         let Some(domain) = domain else { return Ok(None) };
-        let resolver = match variable("DISCOVERY_SRV_RESOLVER")
+        let resolver = match variables::text("DISCOVERY_SRV_RESOLVER")
             .filter(|_| self.discovery_srv_resolver.is_none())
         {
             None => self.discovery_srv_resolver,
@@ -62,11 +67,12 @@ impl Discover {
                 format!("the variable DISCOVERY_SRV_RESOLVER is '{text}'; write address:port")
             })?),
         };
-        let name = self.discovery_srv_name.clone().or_else(|| variable("DISCOVERY_SRV_NAME"));
+        let name =
+            self.discovery_srv_name.clone().or_else(|| variables::text("DISCOVERY_SRV_NAME"));
         let discovery =
             Discovery { domain: domain.clone(), name: name.unwrap_or_default(), resolver };
         let endpoints = discovery.endpoints().map_err(|error| error.to_string())?;
-        let said = variable("INSECURE_DISCOVERY").and_then(|text| text.trim().parse().ok());
+        let said = variables::switch("INSECURE_DISCOVERY");
         chosen(domain, endpoints, self.insecure_discovery.or(said).unwrap_or(true)).map(Some)
     }
 }
@@ -86,13 +92,6 @@ fn chosen(domain: String, mut endpoints: Vec<String>, insecure: bool) -> Result<
 }
 
 /// An environment variable with Jangada's prefix, or else with etcdctl's.
-fn variable(name: &str) -> Option<String> {
-    ["JANGADA_", "ETCDCTL_"]
-        .iter()
-        .filter_map(|prefix| std::env::var(format!("{prefix}{name}")).ok())
-        .find(|value| !value.trim().is_empty())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,6 +13,7 @@ mod migrate;
 mod mirror;
 mod support;
 mod tls;
+mod variables;
 mod watch;
 
 use std::ffi::OsString;
@@ -78,6 +79,18 @@ impl Command {
             Command::Log(_) | Command::Agent(_) => false,
             Command::Snapshot(snapshot) => matches!(snapshot.command, SnapshotCommand::Save { .. }),
             _ => true,
+        }
+    }
+
+    /// The IDs of the connection options that this server would seem to enforce, but has no use
+    /// for.
+    pub(crate) fn misleading_options(&self) -> &'static [&'static str] {
+        const ALL: [&str; 6] =
+            ["user", "password", "tls-cacert", "tls-cert", "tls-key", "endpoints"];
+        match self {
+            Command::Server { .. } | Command::Dev(_) | Command::ZooKeeper(_) => &ALL,
+            Command::Agent(_) | Command::Gateway(_) => &ALL[..2],
+            _ => &[],
         }
     }
 }
@@ -194,6 +207,15 @@ impl Client {
             tls: Tls::default(),
             transport: Transport::default(),
         }
+    }
+
+    /// Fails if an option or a variable could not have the effect that it asks for.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        variables::check_switches().map_err(Failure::Usage)?;
+        if self.login.lacks_user() {
+            return Err(Failure::Usage("--password needs --user".to_owned()));
+        }
+        self.tls.check(&self.endpoints()).map_err(Failure::Usage)
     }
 
     /// Finds the endpoints through DNS, if requested.

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 use jangada_tls::{Dialer, DialerSettings, KeyPair, Protocol, Trust};
 
+use super::variables;
+
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Tls {
     /// PEM file with the CA certificates that verify the members [default: the system's CA
@@ -88,8 +90,25 @@ impl Tls {
     }
 
     fn is_wanted(&self) -> bool {
-        let named = self.file("CACERT").is_some() || self.file("CERT").is_some();
-        named || !self.flag("INSECURE_TRANSPORT", self.insecure_transport, true)
+        let has_files = ["CACERT", "CERT", "KEY"].iter().any(|name| self.file(name).is_some());
+        has_files || self.skips_verification() || self.forbids_plain_text()
+    }
+
+    fn forbids_plain_text(&self) -> bool {
+        !self.flag("INSECURE_TRANSPORT", self.insecure_transport, true)
+    }
+
+    /// Fails if the options forbid plain text, and one of the `endpoints` asks for that.
+    pub(crate) fn check(&self, endpoints: &[String]) -> Result<(), String> {
+        match endpoints
+            .iter()
+            .find(|endpoint| self.forbids_plain_text() && endpoint.starts_with("http://"))
+        {
+            Some(endpoint) => {
+                Err(format!("--insecure-transport=false excludes {endpoint}; write https://"))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Creates the dialer for these options.
@@ -118,10 +137,21 @@ impl Tls {
         Dialer::open(settings).map_err(|error| error.to_string())
     }
 
+    /// Fails if Jangada's members would refuse the client certificate for its form.
+    pub(crate) fn check_form(&self) -> Result<(), jangada_tls::TlsError> {
+        let (Some(certificate), Some(key)) = (self.file("CERT"), self.file("KEY")) else {
+            return Ok(());
+        };
+        KeyPair { certificate, key }.check_form(self.file("CACERT").as_deref(), &Default::default())
+    }
+
     /// Why members may close the connections of this client. With TLS 1.3 they do so after the
     /// handshake, and their reason rarely arrives.
     pub(crate) fn certificate_problem(&self) -> Option<String> {
         let path = self.file("CERT")?;
+        if let Err(form) = self.check_form() {
+            return Some(form.to_string());
+        }
         Some(match jangada_tls::check_unexpired(&path) {
             Ok(()) => format!(
                 "check that the members trust the issuer of your certificate {}",
@@ -137,21 +167,13 @@ impl Tls {
             "CERT" => &self.cert,
             _ => &self.key,
         };
-        option.clone().or_else(|| self.variable(name).map(PathBuf::from))
+        option
+            .clone()
+            .or_else(|| variables::text(name).filter(|_| !self.is_alone).map(PathBuf::from))
     }
 
     fn flag(&self, name: &str, option: Option<bool>, default: bool) -> bool {
-        let said = option.or_else(|| self.variable(name).and_then(|text| text.trim().parse().ok()));
-        said.unwrap_or(default)
-    }
-
-    /// An environment variable with Jangada's prefix, or else with etcdctl's.
-    fn variable(&self, name: &str) -> Option<String> {
-        ["JANGADA_", "ETCDCTL_"]
-            .iter()
-            .filter(|_| !self.is_alone)
-            .filter_map(|prefix| std::env::var(format!("{prefix}{name}")).ok())
-            .find(|value| !value.trim().is_empty())
+        option.or_else(|| variables::switch(name).filter(|_| !self.is_alone)).unwrap_or(default)
     }
 }
 

@@ -348,7 +348,9 @@ impl Client {
             .connect_timeout(time)
             .keep_alive_timeout(self.transport.keep_alive_timeout);
         if let Some(interval) = self.transport.keep_alive_time {
-            channel = channel.http2_keep_alive_interval(interval);
+            // hyper takes a connection for idle once only a stream of responses refers to it. A
+            // watch or a snapshot would then wait for a frozen member for ever.
+            channel = channel.http2_keep_alive_interval(interval).keep_alive_while_idle(true);
         }
         let connecting = channel.connect_with_connector(tower::service_fn(move |uri| {
             open(uri, path.clone(), dialer.clone())

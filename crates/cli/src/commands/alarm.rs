@@ -1,7 +1,7 @@
 //! `alarm`: lists and disarms alarms.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io::Write;
 
 use jangada_etcd::proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
@@ -28,7 +28,7 @@ pub(crate) fn run(options: &arguments::Client, alarm: &Alarm) -> Result<(), Fail
     })?;
     match options.output.unwrap_or(Format::Simple) {
         Format::Simple => {
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             for alarm in &alarms {
                 writeln!(out, "{}", row(alarm, &names).join(" ").trim_end())?;
             }

@@ -1,6 +1,6 @@
 //! `auth`: enables or disables authentication.
 
-use std::io::{self, Write};
+use std::io::Write;
 
 use jangada_etcd::errors::ApiError;
 use jangada_etcd::proto::etcdserverpb as pb;
@@ -73,7 +73,7 @@ pub(super) fn print_result(
     match options.output.unwrap_or(Format::Simple) {
         Format::Simple | Format::Table => {
             if !text.is_empty() {
-                writeln!(io::stdout().lock(), "{text}")?;
+                writeln!(output::stdout(), "{text}")?;
             }
         }
         Format::Json => {

@@ -1,6 +1,6 @@
 //! `cert`: creates certificate authorities, and certificates for members and clients.
 
-use std::io::{self, Write};
+use std::io::Write;
 
 use jangada_tls::{Authorities, Issued, TlsError};
 use serde_json::json;
@@ -35,7 +35,7 @@ pub(crate) fn run(options: &arguments::Client, cert: &Cert) -> Result<(), Failur
     match options.output.unwrap_or(Format::Simple) {
         Format::Simple => {
             for [certificate, key, expires] in rows {
-                writeln!(io::stdout(), "{certificate} (key {key}) expires on {expires}")?;
+                writeln!(output::stdout(), "{certificate} (key {key}) expires on {expires}")?;
             }
         }
         Format::Table => {

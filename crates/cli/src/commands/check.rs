@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io::Write;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -255,7 +255,7 @@ fn evaluate(
             "stddev_seconds": statistics.deviation(),
         }))?;
     } else {
-        let mut out = io::stdout().lock();
+        let mut out = output::stdout();
         for (passes, text) in &verdicts {
             writeln!(out, "{}: {text}", if *passes { "PASS" } else { "FAIL" })?;
         }

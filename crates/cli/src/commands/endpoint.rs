@@ -105,7 +105,7 @@ fn print_health(format: Format, answers: &[Health]) -> io::Result<()> {
     };
     match format {
         Format::Simple => {
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             for (endpoint, answer) in answers {
                 match answer {
                     Ok(took) => writeln!(out, "{endpoint} is healthy: took {took:?}")?,
@@ -192,7 +192,7 @@ fn hashkv(options: &arguments::Client, cluster: bool, rev: i64) -> Result<(), Fa
     };
     match options.output.unwrap_or(Format::Simple) {
         Format::Simple => {
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             answers.iter().try_for_each(|answer| writeln!(out, "{}", row(answer).join(", ")))?;
         }
         Format::Table => {
@@ -277,7 +277,7 @@ pub(crate) fn defrag(options: &arguments::Client, defrag: &Defrag) -> Result<(),
         output::print_json(&rows.collect::<serde_json::Value>())?;
         return all_succeeded(&answers, "failed");
     }
-    let mut out = io::stdout().lock();
+    let mut out = output::stdout();
     for (endpoint, answer) in &answers {
         match answer {
             Ok(took) => writeln!(out, "Finished defragmenting {endpoint}, took {took:?}")?,

@@ -4,9 +4,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::{Request, StatusCode, header};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use jangada_listen::{Health, Limiter, Limits, Upstreams};
 use jangada_tls::Dialer;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -70,6 +73,9 @@ async fn addresses(
     client: &arguments::Client,
     options: &GatewayStart,
 ) -> Result<Vec<String>, Failure> {
+    if options.trusted_ca_file.is_some() && !client.discover.needs_verification() {
+        tell!("Warning: --trusted-ca-file verifies only the members that --discovery-srv finds");
+    }
     let tls = Tls::alone([options.trusted_ca_file.clone(), None, None], false, Some(false));
     let verifier = Client::new(&arguments::Client { tls, ..client.clone() });
     let mut addresses = Vec::new();
@@ -211,15 +217,19 @@ impl Members {
                 Err(_) => return None,
             }
         }
-        Some(if status == Some(*b"503") { Health::Failing } else { Health::Serving })
+        Some(if status == Some(StatusCode::SERVICE_UNAVAILABLE) {
+            Health::Failing
+        } else {
+            Health::Serving
+        })
     }
 }
 
 /// Returns the status of `/readyz`, or `None` if the response is not one of HTTP.
-async fn status_of(mut stream: impl AsyncRead + AsyncWrite + Unpin, host: &str) -> Option<[u8; 3]> {
-    let request = format!("GET /readyz HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.ok()?;
-    let mut start = [0; "HTTP/1.1 200".len()];
-    stream.read_exact(&mut start).await.ok()?;
-    start.last_chunk().copied().filter(|_| start.starts_with(b"HTTP/"))
+async fn status_of(stream: impl AsyncRead + AsyncWrite + Unpin, host: &str) -> Option<StatusCode> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
+    let request = Request::get("/readyz").header(header::HOST, host).body(String::new()).ok()?;
+    // The connection ends once the sender and the response are dropped.
+    let asking = async move { Some(sender.send_request(request).await.ok()?.status()) };
+    tokio::join!(asking, connection).0
 }

@@ -3,7 +3,7 @@
 //! A server keeps an order only for a moment, so that none lingers until a later loss of all disks.
 //! This command therefore repeats it until the cluster serves.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,18 +29,30 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// A reason is shown once it has lasted this long. At an ordinary start, none does.
 const REASON_DELAY: Duration = Duration::from_secs(2);
 
+/// The command gives up if no server answers for this long, or for `--timeout` if that is longer.
+/// It may be started together with the servers.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
 pub(crate) fn run(options: &arguments::Client, init: &Init) -> Result<(), Failure> {
     let order = InitOrder { without: init.without.iter().cloned().collect() };
+    let silence_max = SILENCE_MAX.max(options.timeout);
     let outcome = match &init.data_dir {
         Some(directory) => Client::block_on(order_on_disk(directory, &order, options.timeout))?,
         None => {
             let (client, proof) = (Client::new(options), Proof::read(init)?);
-            let mut remote = Remote { client, proof, order, has_ordered: false };
+            let mut remote = Remote {
+                client,
+                proof,
+                order,
+                has_ordered: false,
+                silence_max,
+                answered: Instant::now(),
+            };
             Client::block_on(follow(async || remote.repeat().await))?
         }
     };
 
-    let mut out = io::stdout().lock();
+    let mut out = output::stdout();
     match outcome {
         Outcome::Serves => Ok(writeln!(out, "The cluster serves.")?),
         Outcome::Refused(reason) if init.allow_existing => {
@@ -108,6 +120,9 @@ async fn order_on_disk(
     let repeat = async || {
         last = file.progress().or(last.take());
         match &last {
+            Some(_) if file.silence().is_some_and(|silence| silence > SILENCE_MAX.max(timeout)) => {
+                Err(Failure::Unanswered(format!("the server on {shown} has stopped answering")))
+            }
             Some(progress) => Ok(progress.clone()),
             None if Instant::now() < deadline => Ok(waiting(String::new())),
             None => Err(Failure::Failed(format!(
@@ -158,6 +173,9 @@ struct Remote {
     /// Whether a server without data has taken the order. A member that answers before that belongs
     /// to an earlier cluster.
     has_ordered: bool,
+    silence_max: Duration,
+    /// When an endpoint has last answered.
+    answered: Instant,
 }
 
 impl Remote {
@@ -165,7 +183,12 @@ impl Remote {
     async fn repeat(&mut self) -> Result<InitProgress, Failure> {
         let mut problems = Vec::new();
         for endpoint in self.client.endpoints().to_vec() {
-            match self.client.send(&endpoint, Request::get(InitOffer::PATH), String::new()).await {
+            let response =
+                self.client.send(&endpoint, Request::get(InitOffer::PATH), String::new()).await;
+            if response.is_ok() {
+                self.answered = Instant::now();
+            }
+            match response {
                 Ok((StatusCode::OK, body)) => match serde_json::from_str(&body) {
                     Ok(offer) => return self.order(&endpoint, offer).await,
                     Err(_) => return Err(Failure::Failed(format!("{endpoint} is no Jangada"))),
@@ -174,7 +197,13 @@ impl Remote {
                 Err(problem) => problems.push(format!("{endpoint} does not answer ({problem})")),
             }
         }
-        Ok(waiting(problems.join("; ")))
+        let problems = problems.join("; ");
+        if self.answered.elapsed() > self.silence_max {
+            return Err(Failure::Unanswered(format!(
+                "{problems}; start the servers, and try again"
+            )));
+        }
+        Ok(waiting(problems))
     }
 
     /// Gives the order to a server without data.

@@ -35,7 +35,7 @@ pub(crate) fn put(options: &arguments::Client, put: &Put) -> Result<(), Failure>
             Ok(kv_client(channel).put(request.clone()).await?.into_inner())
         }))?;
     match options.output.unwrap_or(Format::Simple) {
-        Format::Simple => print_put(&mut io::stdout().lock(), &response)?,
+        Format::Simple => print_put(&mut output::stdout(), &response)?,
         Format::Json => output::print_json(&put_json(&response))?,
         Format::Table => {
             let rows: Vec<_> = response.prev_kv.iter().map(output::key_row).collect();
@@ -53,7 +53,7 @@ pub(crate) fn get(options: &arguments::Client, get: &Get) -> Result<(), Failure>
             Ok(kv_client(channel).range(request.clone()).await?.into_inner())
         }))?;
     match options.output.unwrap_or(Format::Simple) {
-        Format::Simple => print_range(&mut io::stdout().lock(), get, &response)?,
+        Format::Simple => print_range(&mut output::stdout(), get, &response)?,
         Format::Json => output::print_json(&range_json(&response))?,
         Format::Table if get.count_only => {
             output::print_table(&["count"], &[vec![response.count.to_string()]])?;
@@ -73,7 +73,7 @@ pub(crate) fn delete(options: &arguments::Client, delete: &Del) -> Result<(), Fa
         Ok(kv_client(channel).delete_range(request.clone()).await?.into_inner())
     }))?;
     match options.output.unwrap_or(Format::Simple) {
-        Format::Simple => print_delete(&mut io::stdout().lock(), &response)?,
+        Format::Simple => print_delete(&mut output::stdout(), &response)?,
         Format::Json => output::print_json(&delete_json(&response))?,
         Format::Table => {
             output::print_table(&["deleted"], &[vec![response.deleted.to_string()]])?;
@@ -96,7 +96,7 @@ pub(crate) fn compact(options: &arguments::Client, compact: &Compact) -> Result<
         Some(Format::Json) => {
             output::print_json(&json!({"header": output::header_json(response.header)}))?;
         }
-        _ => writeln!(io::stdout().lock(), "compacted revision {}", compact.revision)?,
+        _ => writeln!(output::stdout(), "compacted revision {}", compact.revision)?,
     }
     Ok(())
 }

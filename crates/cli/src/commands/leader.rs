@@ -1,6 +1,6 @@
 //! `move-leader`: transfers leadership.
 
-use std::io::{self, Write};
+use std::io::Write;
 
 use jangada_etcd::proto::etcdserverpb::MoveLeaderRequest;
 use jangada_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -25,7 +25,7 @@ pub(crate) fn run(options: &arguments::Client, to: &MemberRef) -> Result<(), Fai
             output::print_json(&json!({"from": format!("{from:x}"), "to": format!("{to:x}")}))?;
         }
         Format::Simple | Format::Table => {
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             writeln!(out, "Leadership transferred from {from:x} to {to:x}")?;
         }
     }

@@ -1,6 +1,6 @@
 //! `lease`: grants, renews, lists and revokes leases.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use jangada_etcd::proto::etcdserverpb as pb;
@@ -45,7 +45,7 @@ fn grant(options: &arguments::Client, format: Format, ttl: i64) -> Result<(), Fa
         Ok(LeaseClient::new(channel).lease_grant(request).await?.into_inner())
     }))?;
     match format {
-        Format::Simple => writeln!(io::stdout(), "{}", id_text(granted.id))?,
+        Format::Simple => writeln!(output::stdout(), "{}", id_text(granted.id))?,
         Format::Table => {
             let row = vec![id_text(granted.id), granted.ttl.to_string()];
             output::print_table(&["lease", "ttl"], &[row])?;
@@ -99,7 +99,7 @@ fn print_time_to_live(
     match format {
         Format::Simple if remaining.ttl < 0 => {}
         Format::Simple => {
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             writeln!(out, "{} of {} s remain", remaining.ttl, remaining.granted_ttl)?;
             for key in texts() {
                 writeln!(out, "{key}")?;
@@ -141,7 +141,7 @@ fn list(options: &arguments::Client, format: Format) -> Result<(), Failure> {
     let ids = listed.leases.iter().map(|lease| lease.id);
     match format {
         Format::Simple => {
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             for id in ids {
                 writeln!(out, "{}", id_text(id))?;
             }
@@ -193,7 +193,7 @@ async fn keep_alive(
                 "TTL": renewed.ttl,
             }))?,
             Format::Simple | Format::Table => {
-                writeln!(io::stdout(), "{} renewed for {} s", id_text(id), renewed.ttl)?;
+                writeln!(output::stdout(), "{} renewed for {} s", id_text(id), renewed.ttl)?;
             }
         }
         if once {

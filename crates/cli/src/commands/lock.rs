@@ -277,7 +277,7 @@ fn print_lock(options: &arguments::Client, held: &RangeResponse) -> Result<(), F
             "create_revision": created,
         }))?,
         Format::Simple | Format::Table => {
-            writeln!(io::stdout(), "{} {created}", key.escape_ascii())?;
+            writeln!(output::stdout(), "{} {created}", key.escape_ascii())?;
         }
     }
     Ok(())
@@ -384,7 +384,7 @@ fn print_leader(options: &arguments::Client, leader: &RangeResponse) -> Result<(
         }))?,
         Format::Simple | Format::Table => {
             let (key, value) = (key.escape_ascii(), value.escape_ascii());
-            writeln!(io::stdout(), "{key} {value} {created}")?;
+            writeln!(output::stdout(), "{key} {value} {created}")?;
         }
     }
     Ok(())

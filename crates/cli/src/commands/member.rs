@@ -1,6 +1,6 @@
 //! `member`: lists and changes the members.
 
-use std::io::{self, Write};
+use std::io::Write;
 
 use jangada_etcd::CATCH_UP_METADATA;
 use jangada_etcd::proto::etcdserverpb as pb;
@@ -139,7 +139,7 @@ async fn added(client: &Client, add: &MemberAdd) -> Result<pb::MemberAddResponse
 fn print_list(format: Format, response: &MemberListResponse) -> Result<(), Failure> {
     match format {
         Format::Simple => {
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             for member in &response.members {
                 writeln!(out, "{}", member_row(member).join(", "))?;
             }
@@ -169,7 +169,7 @@ fn print_added(
         return Ok(output::print_json(&answer)?);
     }
     let cluster = response.header.map_or(0, |header| header.cluster_id);
-    let mut out = io::stdout().lock();
+    let mut out = output::stdout();
     let role = if add.learner { " as a learner" } else { "" };
     writeln!(out, "Member {:x} added to cluster {cluster:x}{role}\n", member.id)?;
     Ok(out.write_all(environment(add, &member, &response.members).as_bytes())?)
@@ -203,7 +203,7 @@ fn print_change(
         return Ok(output::print_json(&answer_json(header, members, Map::new()))?);
     }
     let cluster = header.map_or(0, |header| header.cluster_id);
-    Ok(writeln!(io::stdout().lock(), "{description} cluster {cluster:x}")?)
+    Ok(writeln!(output::stdout(), "{description} cluster {cluster:x}")?)
 }
 
 /// Each URL has its own line, so that the table fits into 80 columns.

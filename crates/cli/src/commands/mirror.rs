@@ -118,7 +118,7 @@ impl Progress {
             Some(Format::Json) => {
                 output::print_json(&json!({"mirrored": mirrored, "revision": (next - 1).max(0)}))
             }
-            _ => writeln!(io::stdout(), "{mirrored}"),
+            _ => writeln!(output::stdout(), "{mirrored}"),
         }
     }
 

@@ -144,7 +144,7 @@ fn print(format: Format, rows: &[Answer], names: &Names) -> io::Result<()> {
         Format::Table => {
             let table: Vec<_> = rows.iter().map(|answer| table_row(answer, names)).collect();
             output::print_narrowed(HEADING, &table, &["size", "applied", "version"])?;
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             for (endpoint, answer) in rows {
                 let errors = match answer {
                     Ok(status) => errors(status, names),
@@ -159,7 +159,7 @@ fn print(format: Format, rows: &[Answer], names: &Names) -> io::Result<()> {
             }
         }
         Format::Simple => {
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             for answer in rows {
                 writeln!(out, "{}", row(answer, names).join(", "))?;
             }

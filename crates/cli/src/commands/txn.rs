@@ -20,8 +20,10 @@ pub(crate) fn run(options: &arguments::Client, txn: &Txn) -> Result<(), Failure>
         let description = "there are no prompts; write the transaction to the standard input";
         return Err(Failure::Usage(description.to_owned()));
     }
-    let mut text = String::new();
-    io::stdin().lock().take(TEXT_BYTES_MAX).read_to_string(&mut text).map_err(|error| {
+    let mut bytes = Vec::new();
+    let read = io::stdin().lock().take(TEXT_BYTES_MAX).read_to_end(&mut bytes);
+    let text = read.and_then(|_| jangada_text::decode(&bytes).map_err(io::Error::other));
+    let text = text.map_err(|error| {
         Failure::Failed(format!("the transaction cannot be read from the input: {error}"))
     })?;
     let transaction = txn_text::parse(&text)?;
@@ -33,7 +35,7 @@ pub(crate) fn run(options: &arguments::Client, txn: &Txn) -> Result<(), Failure>
         return Ok(output::print_json(&txn_json(&response))?);
     }
     let branch = if response.succeeded { &transaction.success } else { &transaction.failure };
-    Ok(print(&mut io::stdout().lock(), branch, &response)?)
+    Ok(print(&mut output::stdout(), branch, &response)?)
 }
 
 /// Uses etcdctl's format.

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use clap::{Parser, Subcommand};
 use jangada_etcd::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use jangada_etcd::proto::etcdserverpb::{Compare, RequestOp, TxnRequest, request_op};
+use jangada_text::unquote;
 
 use super::kv;
 use crate::arguments::{Del, Get, Put};
 use crate::failure::Failure;
-use crate::go;
+use crate::words;
 
 /// An operation of a transaction, in the syntax of the command with the same name.
 #[derive(Parser, Clone, PartialEq, Eq, Debug)]
@@ -80,10 +81,10 @@ pub(crate) fn parse_compare(line: &str) -> Result<Compare, String> {
     let malformed =
         || format!("'{line}' is no compare; write one as mod(\"key\") > \"0\", with quotes");
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
-    let (key, rest) = go::unquote(rest.trim_start()).ok_or_else(malformed)?;
+    let (key, rest) = unquote(rest.trim_start()).ok_or_else(malformed)?;
     let rest = rest.trim_start().strip_prefix(')').ok_or_else(malformed)?.trim_start();
     let (relation, rest) = rest.split_at(rest.find(['"', ' ']).ok_or_else(malformed)?);
-    let (operand, rest) = go::unquote(rest.trim_start()).ok_or_else(malformed)?;
+    let (operand, rest) = unquote(rest.trim_start()).ok_or_else(malformed)?;
     if !rest.trim().is_empty() {
         return Err(malformed());
     }
@@ -131,7 +132,7 @@ fn parse_branch(lines: &[(usize, &str)]) -> Result<(Vec<Operation>, Vec<RequestO
 }
 
 fn parse_operation(line: &str) -> Result<Operation, String> {
-    let words = words(line).ok_or_else(|| format!("'{line}' has a quote that does not end"))?;
+    let words = words::split(line.as_bytes())?;
     Line::try_parse_from(words).map(|line| line.operation).map_err(|error| {
         let rendered = error.to_string();
         let first = rendered.lines().next().unwrap_or_default().trim_start_matches("error: ");
@@ -154,41 +155,6 @@ fn request_of(operation: &Operation) -> Result<RequestOp, Failure> {
         }
     };
     Ok(RequestOp { request: Some(request) })
-}
-
-/// Splits a line into words. Quotes of either kind group words, and in double quotes a backslash
-/// escapes the next character. `None` if a quote is not closed.
-fn words(line: &str) -> Option<Vec<String>> {
-    let mut words = Vec::new();
-    let mut word: Option<String> = None;
-    let mut letters = line.chars();
-    while let Some(letter) = letters.next() {
-        match letter {
-            ' ' | '\t' => words.extend(word.take()),
-            '\'' => {
-                let word = word.get_or_insert_default();
-                loop {
-                    match letters.next()? {
-                        '\'' => break,
-                        letter => word.push(letter),
-                    }
-                }
-            }
-            '"' => {
-                let word = word.get_or_insert_default();
-                loop {
-                    match letters.next()? {
-                        '"' => break,
-                        '\\' => word.push(letters.next()?),
-                        letter => word.push(letter),
-                    }
-                }
-            }
-            letter => word.get_or_insert_default().push(letter),
-        }
-    }
-    words.extend(word);
-    Some(words)
 }
 
 #[cfg(test)]
@@ -342,7 +308,7 @@ mod tests {
             let mut text = String::from("\"");
             key.iter().for_each(|byte| text.push_str(&format!("\\x{byte:02x}")));
             text.push_str("\" rest");
-            assert_eq!(go::unquote(&text), Some((key, " rest")));
+            assert_eq!(unquote(&text), Some((key, " rest")));
         }
     }
 }

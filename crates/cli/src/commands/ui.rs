@@ -5,9 +5,10 @@
 //! passed on, and not the API.
 
 use std::convert::Infallible;
-use std::io::{self, Write};
+use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
+use std::time::Duration;
 
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{Either, Full};
@@ -26,6 +27,9 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 use crate::signals::Signals;
+
+/// How long a member may take to begin a response. Its own limits are shorter.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Relay {
     client: Client,
@@ -54,7 +58,7 @@ pub(crate) fn run(options: &arguments::Client, ui: &Ui) -> Result<(), Failure> {
         let url = format!("http://{}{}/", listener.local_addr()?, relay.secret);
         match options.output {
             Some(Format::Json) => output::print_json(&json!({"url": url}))?,
-            _ => writeln!(io::stdout(), "{url}")?,
+            _ => writeln!(output::stdout(), "{url}")?,
         }
         tell!("Open this address in a browser, and keep it to yourself. Ctrl-C ends it.");
         spawn_local(async move {
@@ -129,15 +133,26 @@ impl Relay {
         request.headers_mut().insert(header::HOST, host.clone());
         // The member would take this port for another site. The secret has shown that it is none.
         request.headers_mut().remove(header::ORIGIN);
-        sender.send_request(request).await.map_err(|error| unreachable(error.to_string()))
+        match tokio::time::timeout(RESPONSE_TIMEOUT, sender.send_request(request)).await {
+            Ok(response) => response.map_err(|error| unreachable(error.to_string())),
+            Err(_) => {
+                *upstream = None;
+                Err((StatusCode::GATEWAY_TIMEOUT, "the member does not respond".to_owned()))
+            }
+        }
     }
 
-    /// Connects to the first member that accepts. The page shows one member's view, so all requests
-    /// should reach the same one.
+    /// Connects to the first member that responds. The page shows one member's view, so all
+    /// requests should reach the same one.
     async fn connect(&self) -> Result<Upstream, String> {
         let mut problems = Vec::new();
         for endpoint in &self.endpoints {
-            match self.client.connect_http1(endpoint).await {
+            // A frozen member accepts connections too.
+            let connected = async {
+                self.client.get(endpoint, "/livez").await?;
+                self.client.connect_http1(endpoint).await
+            };
+            match connected.await {
                 Ok(upstream) => return Ok(upstream),
                 Err(problem) => problems.push(format!("{endpoint}: {problem}")),
             }

@@ -1,6 +1,6 @@
 //! `user`: manages users.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, BufRead, IsTerminal, Write};
 
 use jangada_etcd::proto::authpb::UserAddOptions;
 use jangada_etcd::proto::etcdserverpb as pb;
@@ -23,6 +23,9 @@ pub(crate) fn run(options: &arguments::Client, user: &User) -> Result<(), Failur
 
 fn add(options: &arguments::Client, add: &UserAdd) -> Result<(), Failure> {
     let (name, password) = match (&add.new_user_password, add.name.split_once(':')) {
+        (Some(_), _) | (_, Some(_)) if add.no_password => {
+            return Err(Failure::Usage("a password and --no-password exclude each other".into()));
+        }
         _ if add.no_password => (add.name.clone(), String::new()),
         (Some(password), _) => (add.name.clone(), password.clone()),
         (None, Some((name, password))) => (name.to_owned(), password.to_owned()),
@@ -128,7 +131,8 @@ async fn one_call(options: &arguments::Client, command: &UserCommand) -> Result<
 
 fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
     if !interactive {
-        return first_line();
+        let unclear = |problem: jangada_text::UnclearPassword| Failure::Usage(problem.to_string());
+        return Ok(jangada_text::password(&first_line()?).map_err(unclear)?.to_owned());
     }
     let otherwise = "write it to the standard input, with --interactive=false";
     let first = prompt_password(&format!("Password of {name}: "), otherwise)?;
@@ -157,10 +161,11 @@ pub(crate) fn prompt_password(prompt: &str, otherwise: &str) -> Result<String, F
 }
 
 pub(crate) fn first_line() -> Result<String, Failure> {
-    let mut line = String::new();
-    io::stdin()
-        .read_line(&mut line)
-        .map_err(|error| Failure::Failed(format!("the password cannot be read: {error}")))?;
+    let mut bytes = Vec::new();
+    let read = io::stdin().lock().read_until(b'\n', &mut bytes);
+    let line = read.and_then(|_| jangada_text::decode(&bytes).map_err(io::Error::other));
+    let line =
+        line.map_err(|error| Failure::Failed(format!("the password cannot be read: {error}")))?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 

@@ -1,7 +1,7 @@
 //! `version`: prints the output of the server's `--version`, or the same as JSON.
 
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io::Write;
 
 use jangada_server::config::Invocation;
 use serde_json::{Map, Value};
@@ -25,7 +25,7 @@ pub(crate) fn run(options: &arguments::Client) -> Result<(), Failure> {
                 rows.into_iter().map(|(name, value)| vec![name.into(), value.into()]).collect();
             Ok(output::print_table(&["what", "version"], &rows)?)
         }
-        Format::Simple => Ok(io::stdout().lock().write_all(text.as_bytes())?),
+        Format::Simple => Ok(output::stdout().write_all(text.as_bytes())?),
     }
 }
 

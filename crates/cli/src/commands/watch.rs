@@ -166,7 +166,7 @@ impl Watching<'_> {
         let events = &response.events[..wanted];
         match self.format {
             Format::Json => output::print_json(&response_json(response, events))?,
-            Format::Simple | Format::Table => print(&mut io::stdout().lock(), events, revision)?,
+            Format::Simple | Format::Table => print(&mut output::stdout(), events, revision)?,
         }
         for event in events {
             self.run_command(event, revision)?;

@@ -8,6 +8,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use super::plan::{Plan, Protocol};
@@ -76,7 +77,7 @@ impl Folder {
     /// Opens and locks a member's log file. A lock belongs to the open file and not to a process,
     /// so the member that inherits the file as its output holds the lock until it exits.
     pub(super) fn open_log(&self, name: &str) -> io::Result<File> {
-        File::options().create(true).append(true).open(self.log(name)).and_then(lock)
+        File::options().create(true).append(true).mode(0o600).open(self.log(name)).and_then(lock)
     }
 }
 

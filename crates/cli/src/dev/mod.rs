@@ -238,6 +238,7 @@ impl Cluster {
     }
 
     /// Prints the members, and some commands to try. `leader` is a position among the members.
+    #[expect(clippy::disallowed_methods, reason = "it prints no data of users, and has bold text")]
     fn welcome(&self, leader: Option<usize>) -> io::Result<()> {
         let endpoints = self.endpoints();
         let leader_pid = leader.map(|leader| self.children[leader].pid());

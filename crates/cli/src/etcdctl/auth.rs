@@ -1,7 +1,7 @@
 //! `auth`, `user` and `role`.
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, Write};
+use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use super::session::{Session, ask_password};
 use super::syntax::{Command, Flag, Kind, Line};
 use crate::commands::kv::range;
 use crate::commands::user::first_line;
+use crate::output;
 
 pub(super) const AUTH: Command = Command::group(
     "auth",
@@ -113,13 +114,13 @@ fn enable(line: &Line) -> Result<(), Exit> {
         }
         enabled => enabled,
     }?;
-    Ok(writeln!(io::stdout(), "Authentication Enabled")?)
+    Ok(writeln!(output::stdout(), "Authentication Enabled")?)
 }
 
 fn disable(line: &Line) -> Result<(), Exit> {
     let [] = line.exactly("auth disable command does not accept any arguments")?;
     let _: Changed = Session::open(line)?.call(Method::AuthDisable, pb::AuthDisableRequest {})?;
-    Ok(writeln!(io::stdout(), "Authentication Disabled")?)
+    Ok(writeln!(output::stdout(), "Authentication Disabled")?)
 }
 
 fn status(line: &Line) -> Result<(), Exit> {
@@ -132,6 +133,9 @@ fn add_user(line: &Line) -> Result<(), Exit> {
     let [word] = line.exactly("user add command requires user name as its argument")?;
     let (no_password, given) = (line.is_on("no-password"), line.text("new-user-password"));
     let (name, password) = match word.split_once(':') {
+        named if no_password && (named.is_some() || !given.is_empty()) => {
+            return Err(Exit::bad_arguments("a password and --no-password exclude each other"));
+        }
         _ if no_password => (word.as_str(), String::new()),
         _ if !given.is_empty() => (word.as_str(), given),
         Some(("", _)) => return Err(Exit::bad_arguments("empty user name is not allowed")),
@@ -156,8 +160,12 @@ fn change_password(line: &Line) -> Result<(), Exit> {
 
 fn new_password(line: &Line, name: &str) -> Result<String, Exit> {
     if !line.is_on("interactive") {
-        // etcdctl takes only the first word, and the same script must set the same password.
-        return Ok(first_line()?.split_whitespace().next().unwrap_or_default().to_owned());
+        // etcdctl takes only the first word, and no word at all for an empty password.
+        return match Vec::from_iter(first_line()?.split_whitespace())[..] {
+            [] => Err(Exit::bad_arguments("empty password")),
+            [word] => Ok(word.to_owned()),
+            _ => Err(Exit::bad_arguments("the password has a blank; use --new-user-password")),
+        };
     }
     let password = ask_password(&format!("Password of {name}: "))?;
     if password.is_empty() {
@@ -182,9 +190,9 @@ fn get_user(line: &Line) -> Result<(), Exit> {
     if !line.is_on("detail") {
         return session.print(&Report::User { response: &response, name: &name });
     }
-    writeln!(io::stdout(), "User: {name}")?;
+    writeln!(output::stdout(), "User: {name}")?;
     response.roles.iter().try_for_each(|role| {
-        writeln!(io::stdout())?;
+        writeln!(output::stdout())?;
         print_role(&session, role)
     })
 }
@@ -272,10 +280,13 @@ fn revoke_permission(line: &Line) -> Result<(), Exit> {
     change(line, Method::RoleRevokePermission, request, description)
 }
 
-/// As in etcdctl, the empty key stands for the lowest one, and a range end after it is ignored.
+/// As in etcdctl, the empty key stands for the lowest one.
 fn permitted_range(line: &Line, key: &OsStr, rest: &[OsString]) -> Result<(Bytes, Bytes), Exit> {
     let (prefix, from_key) = (line.is_on("prefix"), line.is_on("from-key"));
-    let range_end = rest.first().filter(|_| !key.is_empty()).map(OsStr::new);
+    let range_end = rest.first().map(OsStr::new);
+    if key.is_empty() && range_end.is_some() {
+        return Err(Exit::bad_arguments("unexpected endkey argument after an empty key"));
+    }
     let (key, range_end) = range(key, range_end, prefix, from_key).map_err(|_| {
         Exit::bad_arguments(match range_end {
             Some(_) if prefix => "unexpected endkey argument with --prefix flag",

@@ -13,6 +13,7 @@ use crate::arguments::{CheckPerf, PerfLoad};
 use crate::client::Client;
 use crate::commands::check::{DEVIATION_MAX, Extent, Load, RATE_PART_MIN, SLOWEST_MAX, Statistics};
 use crate::commands::kv::range;
+use crate::output;
 
 const AUTO_COMPACT: Flag = Flag::switch("auto-compact", "compact the history afterwards");
 const AUTO_DEFRAG: Flag = Flag::switch("auto-defrag", "defragment the endpoints afterwards");
@@ -62,7 +63,7 @@ fn perf(line: &Line) -> Result<(), Exit> {
     let reached = statistics.done as f64 / begin.elapsed().as_secs_f64();
     clean_up(&session)?;
 
-    let mut out = io::stdout().lock();
+    let mut out = output::stdout();
     print_errors(&statistics)?;
     let throughput = format!("{} writes/s", reached as u64 + 1);
     let (slowest, deviation) = (statistics.slowest, statistics.deviation());
@@ -107,7 +108,7 @@ fn datascale(line: &Line) -> Result<(), Exit> {
     require_no_keys(&session, |command| command)?;
     let before = resident_bytes(&session, "before")?;
     writeln!(
-        io::stdout(),
+        output::stdout(),
         "Start data scale check for work load [{keys} key-value pairs, {} bytes per key-value, \
          {clients} concurrent clients].",
         key_bytes + value_bytes
@@ -120,7 +121,7 @@ fn datascale(line: &Line) -> Result<(), Exit> {
         print_errors(&statistics)?;
         return Err(Exit::already_reported());
     }
-    Ok(writeln!(io::stdout(), "PASS: Approximate system memory used : {mebibytes:.2} MB.")?)
+    Ok(writeln!(output::stdout(), "PASS: Approximate system memory used : {mebibytes:.2} MB.")?)
 }
 
 /// The prefix is deleted at the end, so it must start empty. `quote` marks the advised command.
@@ -166,7 +167,7 @@ fn delete_keys(session: &Session) -> Result<i64, Exit> {
 }
 
 fn clean_up(session: &Session) -> Result<(), Exit> {
-    let (revision, mut out) = (delete_keys(session)?, io::stdout());
+    let (revision, mut out) = (delete_keys(session)?, output::stdout());
     if session.line.is_on("auto-compact") {
         writeln!(out, "Compacting with revision {revision}")?;
         let request = pb::CompactionRequest { revision, physical: true };
@@ -185,7 +186,7 @@ fn clean_up(session: &Session) -> Result<(), Exit> {
 }
 
 fn print_errors(statistics: &Statistics) -> io::Result<()> {
-    let mut out = io::stdout();
+    let mut out = output::stdout();
     if statistics.failed > 0 {
         writeln!(out, "FAIL: too many errors")?;
     }
@@ -206,6 +207,6 @@ fn resident_bytes(session: &Session, moment: &str) -> Result<f64, Exit> {
         Err(error) => format!("fetch error: {error}"),
     };
     let verdict = format!("FAIL: Could not read {MEMORY_METRIC} {moment} the put operations.");
-    writeln!(io::stdout(), "{problem}\n{verdict}")?;
+    writeln!(output::stdout(), "{problem}\n{verdict}")?;
     Err(Exit::already_reported())
 }

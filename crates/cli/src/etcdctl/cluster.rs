@@ -1,7 +1,7 @@
 //! `member`, `move-leader` and `make-mirror`.
 
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io::Write;
 
 use jangada_etcd::methods::Method;
 use jangada_etcd::proto::etcdserverpb as pb;
@@ -10,8 +10,9 @@ use prost::Message;
 use super::exit::Exit;
 use super::kv::{CONSISTENCY, exclusive, is_serializable};
 use super::print::{Format, Report};
-use super::session::{Session, UNLIMITED, ask_password};
+use super::session::{Session, ask_password};
 use super::syntax::{Command, Flag, Kind, Line};
+use crate::output;
 use crate::{arguments, commands, go};
 
 const PEER_URLS: Flag = Flag::new("peer-urls", Kind::Text, "peer URLs, separated by commas");
@@ -91,7 +92,7 @@ fn add(line: &Line) -> Result<(), Exit> {
         ("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned()),
     ];
     let lines = variables.map(|(name, value)| format!("{name}={}", go::quote(value.as_bytes())));
-    Ok(writeln!(io::stdout(), "\n{}", lines.join("\n"))?)
+    Ok(writeln!(output::stdout(), "\n{}", lines.join("\n"))?)
 }
 
 fn peer_urls(line: &Line) -> Result<Vec<String>, Exit> {
@@ -175,5 +176,5 @@ fn make_mirror(line: &Line) -> Result<(), Exit> {
     // The mirror outlasts any outage, so a wrong password must fail before it begins.
     destination.wait_for_a_member()?;
     source.wait_for_a_member()?;
-    Ok(commands::mirror::run(&source.within(UNLIMITED).options, &mirror)?)
+    Ok(commands::mirror::run(&source.options, &mirror)?)
 }

@@ -70,9 +70,9 @@ fn elect(line: &Line) -> Result<(), Exit> {
     })?)
 }
 
-/// Waits for a member without a limit, as etcdctl does. Later requests keep theirs, because a
-/// renewal that hangs must not block the next.
-fn connected(line: &Line) -> Result<Session, Exit> {
+/// Waits patiently for a member. Later requests keep their own limit, because a renewal that hangs
+/// must not block the next.
+pub(super) fn connected(line: &Line) -> Result<Session, Exit> {
     let session = Session::open(line)?;
     session.patient().wait_for_a_member()?;
     Ok(session)

@@ -1,12 +1,13 @@
 //! `help`, `options` and `completion`, which are made from the tree of commands.
 
-use std::io::{self, Write};
+use std::io::Write;
 
 use clap::{Arg, ArgAction};
 
 use super::exit::Exit;
 use super::syntax::{self, Command, Flag, HELP_FLAG, Kind, Line, Path};
 use crate::help::WIDTH;
+use crate::output;
 
 pub(super) const HELP: Command = Command::new("help", "[command]", "Explain a command", help);
 
@@ -22,7 +23,7 @@ pub(super) const COMPLETION: Command = Command::new(
 
 /// Prints the help text of the last command in `path`.
 pub(super) fn print(path: &Path) -> Result<(), Exit> {
-    Ok(write!(io::stdout(), "{}\n\n{}", path[path.len() - 1].about, usage(path))?)
+    Ok(write!(output::stdout(), "{}\n\n{}", path[path.len() - 1].about, usage(path))?)
 }
 
 /// The error for a line that cannot be parsed.
@@ -86,7 +87,7 @@ fn help(line: &Line) -> Result<(), Exit> {
 
 fn options(line: &Line) -> Result<(), Exit> {
     let flags = flag_lines(line.path[0].flags.iter());
-    Ok(write!(io::stdout(), "All commands take these flags:\n\n{flags}")?)
+    Ok(write!(output::stdout(), "All commands take these flags:\n\n{flags}")?)
 }
 
 fn completion(line: &Line) -> Result<(), Exit> {
@@ -101,7 +102,7 @@ fn completion(line: &Line) -> Result<(), Exit> {
     // clap panics on write errors.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut for_clap(program), program.name, &mut script);
-    Ok(io::stdout().write_all(&script)?)
+    Ok(output::stdout().write_all(&script)?)
 }
 
 fn for_clap(command: &Command) -> clap::Command {

@@ -19,6 +19,7 @@ use super::syntax::{Command, Flag, Kind, Line};
 use crate::client::Client;
 use crate::commands::kv::{VALUE_BYTES_MAX, bytes_of, range};
 use crate::go;
+use crate::output;
 
 pub(super) const PREFIX: Flag = Flag::switch("prefix", "all keys with this prefix");
 pub(super) const FROM_KEY: Flag = Flag::switch("from-key", "this key and all after it");
@@ -270,5 +271,5 @@ fn compact(line: &Line) -> Result<(), Exit> {
     let revision = go::parse_int(&revision, 10).map_err(Exit::error)?;
     let request = pb::CompactionRequest { revision, physical: line.is_on("physical") };
     let _: pb::CompactionResponse = Session::open(line)?.call(Method::Compact, request)?;
-    Ok(writeln!(io::stdout(), "compacted revision {revision}")?)
+    Ok(writeln!(output::stdout(), "compacted revision {revision}")?)
 }

@@ -1,6 +1,6 @@
 //! `lease`.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use jangada_etcd::errors::ApiError;
@@ -13,6 +13,7 @@ use super::session::Session;
 use super::syntax::{Command, Flag, Line};
 use crate::commands::lease::{RETRY, pause};
 use crate::go;
+use crate::output;
 
 pub(super) const LEASE: Command = Command::group(
     "lease",
@@ -85,7 +86,7 @@ fn keep_alive(line: &Line) -> Result<(), Exit> {
     renew_until_it_ends(&session, id)?;
     // As in etcdctl, the end of the lease is a success.
     if session.printer.format == Format::Simple {
-        writeln!(io::stdout(), "lease {} expired or revoked.", lease_text(id))?;
+        writeln!(output::stdout(), "lease {} expired or revoked.", lease_text(id))?;
     }
     Ok(())
 }
@@ -107,7 +108,9 @@ fn renew_until_it_ends(session: &Session, id: i64) -> Result<(), Exit> {
                 session.print(&Report::LeaseKeepAlive(&response))?;
                 std::thread::sleep(pause(response.ttl));
             }
-            Err(exit) if exit.status == BAD_CONNECTION && !has_renewed => return Err(exit),
+            // Nothing is known of the lease yet, so its time cannot have run out.
+            Err(exit) if !has_renewed && exit.status == BAD_CONNECTION => return Err(exit),
+            Err(exit) if !has_renewed && renewed_at.elapsed() + RETRY >= ttl => return Err(exit),
             Err(_) => std::thread::sleep(RETRY),
         }
     }

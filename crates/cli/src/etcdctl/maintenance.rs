@@ -1,6 +1,6 @@
 //! `endpoint`, `defrag`, `alarm`, `downgrade` and `snapshot save`.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::Path;
 use std::time::Instant;
 
@@ -19,6 +19,7 @@ use super::syntax::{Command, Flag, Kind, Line};
 use crate::client::Client;
 use crate::commands::snapshot::save_within;
 use crate::go;
+use crate::output;
 
 const CLUSTER: Flag = Flag::switch("cluster", "use all members, not only the endpoints");
 
@@ -165,7 +166,7 @@ fn defrag(line: &Line) -> Result<(), Exit> {
             format!("etcd member[{endpoint}]. took {}", go::duration_text(begin.elapsed()));
         match response {
             Ok(pb::DefragmentResponse { .. }) => {
-                writeln!(io::stdout(), "Finished defragmenting {member}")?;
+                writeln!(output::stdout(), "Finished defragmenting {member}")?;
             }
             Err(exit) if exit.status == BAD_CONNECTION => return Err(exit),
             Err(exit) => {
@@ -221,13 +222,13 @@ fn save(line: &Line) -> Result<(), Exit> {
         return Err(Exit::new(INTERRUPTED, format!("{problem} [{endpoints}]")));
     }
     session.wait_for_a_member().map_err(interrupted)?;
-    let (path, limit) = (Path::new(&line.operands[0]), session.options.timeout);
-    let saved = save_within(&session.options, path, Some(limit));
+    // Without a given limit, only a silence ends the transfer.
+    let saved = save_within(&session.options, Path::new(&line.operands[0]), session.given_limit());
     let saved = saved.map_err(|failure| Exit::from(failure).with_status(INTERRUPTED))?;
     let Some((saved, _)) = saved else { return Ok(()) };
-    writeln!(io::stdout(), "Snapshot saved at {name}")?;
+    writeln!(output::stdout(), "Snapshot saved at {name}")?;
     if !saved.version.is_empty() {
-        writeln!(io::stdout(), "Server version {}", saved.version)?;
+        writeln!(output::stdout(), "Server version {}", saved.version)?;
     }
     Ok(())
 }

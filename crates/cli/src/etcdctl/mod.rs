@@ -30,9 +30,10 @@ mod txn;
 mod watch;
 
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io::Write;
 use std::process::ExitCode;
 
+use crate::output;
 use exit::Exit;
 use syntax::{Action, Command, Flag, Kind, Line};
 
@@ -115,13 +116,14 @@ fn run(tool: &'static Command, words: Vec<OsString>) -> Result<(), Exit> {
     let (path, words) = syntax::find(tool, words);
     let line = Line::parse(&path, words).map_err(|problem| help::misuse(&path, &problem))?;
     match (&line.command().action, line.texts().first()) {
-        (Action::Group(_), Some(word)) if path.len() == 1 => {
-            let name = tool.name;
+        // After a group, etcdctl prints its help and succeeds, so `snapshot sve` passes for a
+        // backup.
+        (Action::Group(_), Some(word)) => {
+            let name = Vec::from_iter(path.iter().map(|command| command.name)).join(" ");
             let advice = format!("Run '{name} --help' for usage.");
             Err(Exit::error(format!("unknown command {word:?} for {name:?}\n{advice}")))
         }
         (Action::Run(run), _) if !line.is_on("help") => run(&line),
-        // As in etcdctl, a group prints its help and succeeds, even after an unknown word.
         _ => help::print(&path),
     }
 }
@@ -129,5 +131,5 @@ fn run(tool: &'static Command, words: Vec<OsString>) -> Result<(), Exit> {
 fn print_version(line: &Line) -> Result<(), Exit> {
     let (api, _) = VERSION.rsplit_once('.').expect("a version has three parts");
     let name = line.path[0].name;
-    Ok(writeln!(io::stdout(), "{name} version: {VERSION}\nAPI version: {api}")?)
+    Ok(writeln!(output::stdout(), "{name} version: {VERSION}\nAPI version: {api}")?)
 }

@@ -33,6 +33,7 @@ use super::syntax::{Flag, Kind, Line};
 use crate::arguments::{self, Discover, Login, Tls, Transport};
 use crate::client::{Channel, Client, root_cause};
 use crate::commands::user::{Hidden, first_line};
+use crate::output;
 
 pub(super) const GLOBAL_FLAGS: &[Flag] = &[
     Flag::new("auth-jwt-token", Kind::Text, "a token to send instead of logging in"),
@@ -82,8 +83,10 @@ pub(super) const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 const HEAD_START: Duration = Duration::from_millis(50);
 /// A command that still has no connection after this time says why, and keeps waiting.
 const QUIET_WAIT: Duration = Duration::from_secs(10);
+/// The time limit of the commands to which etcdctl gives none. It outlasts an election and a ping.
+const PATIENCE: Duration = Duration::from_secs(30);
 /// Stands for "no limit" where a time is needed. Adding it to the present cannot overflow.
-pub(super) const UNLIMITED: Duration = Duration::from_secs(365 * 24 * 3600);
+const UNLIMITED: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The settings of one command, and its way to the cluster.
 #[derive(Clone)]
@@ -102,6 +105,7 @@ pub(super) struct Session {
 impl Session {
     /// Checks the global flags, and asks for a missing password. Does not connect yet.
     pub(super) fn open(line: &Line) -> Result<Session, Exit> {
+        line.refuse_surplus_operands()?;
         let line = with_environment(line.clone())?;
         let mut options = arguments::Client {
             tls: tls(&line)?,
@@ -115,6 +119,7 @@ impl Session {
             options.discover()?;
         }
         options.login = login(&line)?;
+        options.tls.check(&options.endpoints).map_err(Exit::bad_arguments)?;
         let printer = Printer::of(&line.text("write-out"))?.with_hex(line.is_on("hex"));
         if options.endpoints.is_empty() {
             return Err(Exit::new(BAD_CONNECTION, "etcdclient: no available endpoints"));
@@ -145,10 +150,14 @@ impl Session {
         Ok(Session::open(line)?.patient())
     }
 
-    /// The same session with a time limit only if one was asked for.
+    /// The same session with a generous time limit, unless another one was asked for.
     pub(super) fn patient(&self) -> Session {
-        let is_limited = self.line.is_given("command-timeout");
-        self.within(if is_limited { self.options.timeout } else { UNLIMITED })
+        self.within(self.given_limit().unwrap_or(PATIENCE))
+    }
+
+    /// The time limit, if it is not the default.
+    pub(super) fn given_limit(&self) -> Option<Duration> {
+        self.line.is_given("command-timeout").then_some(self.options.timeout)
     }
 
     /// The same session with another time limit for each call.
@@ -416,9 +425,8 @@ fn with_environment(mut line: Line) -> Result<Line, Exit> {
                 )));
             }
             Some(value) if !value.is_empty() => {
-                if let Err(problem) = line.set(flag, value) {
-                    tell!("Warning: {name} is ignored: {problem}");
-                }
+                let invalid = |problem| Exit::bad_arguments(format!("{name}: {problem}"));
+                line.set(flag, value).map_err(invalid)?;
             }
             _ => {}
         }
@@ -451,8 +459,7 @@ fn tls(line: &Line) -> Result<Tls, Exit> {
     let (cert, key, cacert) = (file("cert")?, file("key")?, file("cacert")?);
     let has_files = cert.is_some() || key.is_some() || cacert.is_some();
     let skip_verify = line.is_on("insecure-skip-tls-verify");
-    let allows_plain_text = line.is_on("insecure-transport") && !skip_verify;
-    let tls = Tls::alone([cacert, cert, key], skip_verify, Some(allows_plain_text));
+    let tls = Tls::alone([cacert, cert, key], skip_verify, Some(line.is_on("insecure-transport")));
     if has_files {
         tls.dialer().map_err(Exit::bad_arguments)?;
     }
@@ -473,6 +480,9 @@ fn transport(line: &Line) -> Transport {
 fn login(line: &Line) -> Result<Login, Exit> {
     let token = line.text("auth-jwt-token");
     if !token.is_empty() {
+        if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(Exit::bad_arguments("--auth-jwt-token has a blank or a line break"));
+        }
         return Ok(Login::with_token(token));
     }
     let given = |name| Some(line.text(name)).filter(|text| !text.is_empty());
@@ -488,9 +498,9 @@ fn login(line: &Line) -> Result<Login, Exit> {
 /// As in etcdctl, the prompt goes to standard output, and the password may come from a pipe.
 pub(super) fn ask_password(prompt: &str) -> Result<String, Exit> {
     let hidden = io::stdin().is_terminal().then(Hidden::begin).transpose()?;
-    write!(io::stdout(), "{prompt}").and_then(|()| io::stdout().flush())?;
+    write!(output::stdout(), "{prompt}").and_then(|()| output::stdout().flush())?;
     let line = first_line();
     drop(hidden);
-    writeln!(io::stdout())?;
+    writeln!(output::stdout())?;
     Ok(line?.trim().to_owned())
 }

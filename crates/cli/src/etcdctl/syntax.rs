@@ -267,6 +267,18 @@ impl Line {
         self.operands.iter().map(|word| word.to_string_lossy().into_owned()).collect()
     }
 
+    /// Fails if there are more operands than the command's syntax names. etcdctl drops them, so
+    /// that `put k hello world` stores `hello`.
+    pub(super) fn refuse_surplus_operands(&self) -> Result<(), Exit> {
+        let Command { name, operands, .. } = self.command();
+        let named = operands.split_whitespace().count();
+        if operands.contains("...") || self.operands.len() <= named {
+            return Ok(());
+        }
+        let syntax = if named == 0 { "no arguments" } else { operands };
+        Err(Exit::bad_arguments(format!("too many arguments: {name} takes {syntax}")))
+    }
+
     /// The operands, if there are exactly `N`. Otherwise the command fails with `complaint`.
     pub(super) fn exactly<const N: usize>(&self, complaint: &str) -> Result<[String; N], Exit> {
         self.texts().try_into().map_err(|_| Exit::bad_arguments(complaint))

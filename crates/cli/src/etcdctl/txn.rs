@@ -1,8 +1,7 @@
-//! `txn`, and the splitting of an input line into words, which `watch -i` shares.
+//! `txn`, and the reading of input lines, which `watch -i` shares.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, Read, Write};
-use std::os::unix::ffi::OsStringExt;
 
 use jangada_etcd::methods::Method;
 use jangada_etcd::proto::etcdserverpb as pb;
@@ -15,7 +14,8 @@ use super::session::Session;
 use super::syntax::{self, Command, Flag, Line};
 use crate::commands::kv::VALUE_BYTES_MAX;
 use crate::commands::txn_text::parse_compare;
-use crate::go;
+use crate::output;
+use crate::words;
 
 pub(super) const TXN: Command =
     Command::new("txn", "", "Run a transaction from standard input", run)
@@ -28,7 +28,7 @@ fn run(line: &Line) -> Result<(), Exit> {
     let [] = line.exactly("txn command does not accept argument")?;
     let session = Session::open_patient(line)?;
     let prompt = |text: &str| {
-        if line.is_on("interactive") { writeln!(io::stdout(), "{text}") } else { Ok(()) }
+        if line.is_on("interactive") { writeln!(output::stdout(), "{text}") } else { Ok(()) }
     };
     prompt("compares:")?;
     let compare = read_part(compare)?;
@@ -61,8 +61,8 @@ pub(super) fn read_line() -> Result<Vec<u8>, String> {
 }
 
 fn compare(text: &[u8]) -> Result<pb::Compare, Exit> {
-    let text = String::from_utf8_lossy(text);
-    parse_compare(&text)
+    let text = str::from_utf8(text).map_err(|_| r"it is not UTF-8; write bytes as \xff".to_owned());
+    text.and_then(parse_compare)
         .map_err(|problem| Exit::new(INVALID_INPUT, format!("malformed comparison: {problem}")))
 }
 
@@ -83,56 +83,10 @@ fn operation(text: &[u8]) -> Result<pb::RequestOp, Exit> {
         "del" => Request::RequestDeleteRange(kv::delete_request(&line)?),
         _ => return Err(invalid("request")),
     };
+    line.refuse_surplus_operands()?;
     Ok(pb::RequestOp { request: Some(request) })
 }
 
-/// Splits a line at white space. A word that begins with a quote ends at the matching quote, and
-/// only double quotes have escapes. As in etcdctl, a quote without a match is skipped.
-pub(super) fn words_of(mut text: &[u8]) -> Result<Vec<OsString>, Exit> {
-    let mut words = Vec::new();
-    while let Some(&first) = text.first() {
-        let length = match first {
-            b'"' | b'\'' => quoted_length(text),
-            _ if first.is_ascii_whitespace() => None,
-            _ => Some(text.iter().position(u8::is_ascii_whitespace).unwrap_or(text.len())),
-        };
-        let word;
-        (word, text) = text.split_at(length.unwrap_or(1));
-        words.push(OsString::from_vec(match (length, first) {
-            (None, _) => continue,
-            (_, b'\'') => word[1..word.len() - 1].to_vec(),
-            (_, b'"') => {
-                let literal = String::from_utf8_lossy(word);
-                go::unquote(&literal).ok_or(Exit::new(INVALID_INPUT, "invalid syntax"))?.0
-            }
-            _ => word.to_vec(),
-        }));
-    }
-    Ok(words)
-}
-
-/// The length of the quoted word at the start of `text`, with its quotes.
-fn quoted_length(text: &[u8]) -> Option<usize> {
-    let quote = text[0];
-    let mut place = 1;
-    while *text.get(place)? != quote {
-        place += if quote == b'"' && text[place] == b'\\' { 2 } else { 1 };
-    }
-    Some(place + 1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_quote_at_the_start_of_a_word_groups_words() {
-        let check = |text: &str, expect: &[&str]| {
-            assert_eq!(words_of(text.as_bytes()).expect("a good line"), expect, "{text}");
-        };
-        check(r#"put  "a \"b\"\n" 'c \n'"#, &["put", "a \"b\"\n", r"c \n"]);
-        check(r#"put k {"a":"b c"}"#, &["put", "k", r#"{"a":"b"#, r#"c"}"#]);
-        check(r#"put "" "open"#, &["put", "", "open"]);
-        assert!(words_of(br#"put "\q""#).is_err());
-    }
+pub(super) fn words_of(text: &[u8]) -> Result<Vec<OsString>, Exit> {
+    words::split(text).map_err(|problem| Exit::new(INVALID_INPUT, problem))
 }

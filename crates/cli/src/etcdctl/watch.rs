@@ -4,7 +4,7 @@
 //! after the last revision that it has printed, so no event is lost or repeated.
 
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 
 use futures_util::StreamExt;
@@ -17,7 +17,7 @@ use tokio::sync::{broadcast, mpsc};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::concurrency::{failure_to_run, status_of_child};
+use super::concurrency::{connected, failure_to_run, status_of_child};
 use super::exit::{Exit, INTERRUPTED, INVALID_INPUT, status_text};
 use super::kv::{PREFIX, PREV_KV};
 use super::print::Report;
@@ -28,6 +28,7 @@ use crate::client::Client;
 use crate::commands::kv::range;
 use crate::commands::watch::variables;
 use crate::go;
+use crate::output;
 
 pub(super) const WATCH: Command = Command::new(
     "watch",
@@ -51,10 +52,10 @@ fn run(line: &Line) -> Result<(), Exit> {
     // Nothing is sent on it, except in the interactive mode.
     let (progress, _) = broadcast::channel(PROGRESS_REQUESTS_MAX);
     if line.is_on("interactive") {
-        return Client::block_on(interact(&Session::open(line)?, &keys, &progress));
+        return Client::block_on(interact(&connected(line)?, &keys, &progress));
     }
     let (request, program) = parse(line, &keys)?;
-    let session = Session::open(line)?;
+    let session = connected(line)?;
     let mut watcher =
         Watcher { session: &session, request, program, progress: &progress, round: 0 };
     Client::block_on(async {
@@ -90,6 +91,7 @@ fn parse(
         ([], []) => return bad(""),
         ([_, ..], [_, ..]) => return bad(" (found conflicting environment key)"),
         ([key, end], _) | (_, [key, end]) => (key, Some(end.as_os_str())),
+        ([_, _, _, ..], _) => return bad(" (found more than a key and a range end)"),
         ([key, ..], _) | (_, [key, ..]) => (key, None),
     };
     let (key, range_end) = range(key, range_end, line.is_on("prefix"), false)
@@ -243,7 +245,7 @@ impl Watcher<'_> {
     async fn deliver(&mut self, response: &pb::WatchResponse) -> Result<(), Exit> {
         let revision = response.header.unwrap_or_default().revision;
         if response.events.is_empty() {
-            writeln!(io::stdout(), "progress notify: {revision}")?;
+            writeln!(output::stdout(), "progress notify: {revision}")?;
         }
         self.session.print(&Report::Watch(response))?;
         // While a watcher catches up, etcd's header revision is ahead of the events.

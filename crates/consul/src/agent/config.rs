@@ -1,8 +1,8 @@
 //! Reads the settings in the configuration files of a Consul client, which are JSON or HCL.
 //!
-//! Each setting has one of three fates. The agent honours it; or names it in a warning; or refuses
-//! to start, because the operator relies on a protection that the agent lacks. Later files override
-//! earlier ones, as in Consul. No message quotes a value, because a value may be a secret.
+//! Each setting has one of three fates. The agent honours it; or names it in a warning, if it can
+//! change neither a result nor a protection; or refuses to start. Later files override earlier
+//! ones, as in Consul. No message quotes a value, because a value may be a secret.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,7 +12,10 @@ use jangada_ops::{Scheme, Url};
 use serde_json::Value;
 
 use super::AgentError;
+use super::addresses::{Addresses, Interfaces};
 use super::hcl::{self, items_of};
+use super::unused_settings::{lacking_feature, lacking_protection, why_ignored};
+use crate::state::agents::Expected;
 use crate::state::paths::Kind;
 use crate::state::records::Labels;
 
@@ -43,7 +46,7 @@ pub(super) struct Item {
 /// Where the agent listens for one protocol.
 #[derive(Default)]
 struct Listener {
-    addresses: Option<Vec<IpAddr>>,
+    addresses: Option<Addresses>,
     /// A port below 1 turns the protocol off.
     port: Option<i64>,
 }
@@ -57,14 +60,14 @@ pub(super) struct Config {
     pub(super) tokens: Tokens,
     pub(super) allows_scripts: bool,
     pub(super) leaves_on_terminate: bool,
-    /// Whether the files count on a cluster that denies what no token allows.
-    pub(super) needs_authentication: bool,
+    /// What the files count on in the cluster.
+    pub(super) expected: Expected,
     pub(super) items: Vec<Item>,
-    /// The file and the name of each setting that has no effect.
-    pub(super) ignored: Vec<(String, String)>,
-    advertise_address: Option<IpAddr>,
-    bind_address: Option<IpAddr>,
-    client_addresses: Option<Vec<IpAddr>>,
+    /// The file and the name of each setting that has no effect, and why that is harmless.
+    pub(super) ignored: Vec<(String, String, &'static str)>,
+    advertise_address: Option<Addresses>,
+    bind_address: Option<Addresses>,
+    client_addresses: Option<Addresses>,
     http: Listener,
     dns: Listener,
     gossip_port: Option<u16>,
@@ -77,7 +80,10 @@ pub(super) struct Config {
 /// What becomes of a setting.
 enum Fate {
     Honoured,
-    Ignored,
+    /// The text says why that is harmless.
+    Ignored(&'static str),
+    /// Ignoring the setting would change a result. The text says what the agent lacks.
+    Unsupported(&'static str),
     /// Ignoring the setting would weaken security. The text says what the agent lacks.
     Refused(&'static str),
     /// The value is wrong. The text says what it must be.
@@ -103,7 +109,10 @@ impl Config {
         for (name, (file, value)) in settings {
             match config.set(file, &name, &value) {
                 Fate::Honoured => {}
-                Fate::Ignored => config.ignored.push((file.clone(), name)),
+                Fate::Ignored(why) => config.ignored.push((file.clone(), name, why)),
+                Fate::Unsupported(lack) => problems.push(format!(
+                    "{file}: the agent cannot honour {name}, because {lack}; remove the setting"
+                )),
                 Fate::Refused(lack) => problems.push(format!(
                     "{file}: ignoring {name} would weaken security, because {lack}; remove the \
                      setting if you accept that"
@@ -131,16 +140,19 @@ impl Config {
     }
 
     /// Returns the node's address, if the files name one.
-    pub(super) fn address(&self) -> Option<IpAddr> {
-        self.advertise_address.or(self.bind_address.filter(|own| !own.is_unspecified()))
+    pub(super) fn address(&self, host: &Interfaces) -> Result<Option<IpAddr>, AgentError> {
+        let Some(given) = self.advertise_address.as_ref().or(self.bind_address.as_ref()) else {
+            return Ok(None);
+        };
+        Ok(given.resolve(host, "--advertise")?.into_iter().find(|own| !own.is_unspecified()))
     }
 
-    pub(super) fn listen_http(&self) -> Vec<SocketAddr> {
-        self.sockets(&self.http, HTTP_PORT)
+    pub(super) fn listen_http(&self, host: &Interfaces) -> Result<Vec<SocketAddr>, AgentError> {
+        self.sockets(&self.http, HTTP_PORT, |given| given.resolve(host, "--listen-http"))
     }
 
-    pub(super) fn listen_dns(&self) -> Vec<SocketAddr> {
-        self.sockets(&self.dns, DNS_PORT)
+    pub(super) fn listen_dns(&self, host: &Interfaces) -> Result<Vec<SocketAddr>, AgentError> {
+        self.sockets(&self.dns, DNS_PORT, |given| given.resolve(host, "--listen-dns"))
     }
 
     /// Returns the endpoints that follow from `retry_join`.
@@ -169,13 +181,18 @@ impl Config {
         urls
     }
 
-    fn sockets(&self, listener: &Listener, default_port: u16) -> Vec<SocketAddr> {
+    fn sockets(
+        &self,
+        listener: &Listener,
+        default_port: u16,
+        resolve: impl Fn(&Addresses) -> Result<Vec<IpAddr>, AgentError>,
+    ) -> Result<Vec<SocketAddr>, AgentError> {
         let Ok(port @ 1..) = listener.port.map_or(Ok(default_port), u16::try_from) else {
-            return Vec::new();
+            return Ok(Vec::new());
         };
         let given = listener.addresses.as_ref().or(self.client_addresses.as_ref());
-        let addresses = given.cloned().unwrap_or_else(|| vec![Ipv4Addr::LOCALHOST.into()]);
-        addresses.into_iter().map(|address| SocketAddr::new(address, port)).collect()
+        let addresses = given.map_or_else(|| Ok(vec![Ipv4Addr::LOCALHOST.into()]), resolve)?;
+        Ok(addresses.into_iter().map(|address| SocketAddr::new(address, port)).collect())
     }
 
     /// Takes a setting whose values from all files add up. Returns the value of any other setting.
@@ -188,7 +205,10 @@ impl Config {
                     match server.as_str().and_then(host_and_port) {
                         Some(server) => self.servers.push(server),
                         // It is a template, or asks a cloud provider for the servers.
-                        None => self.ignored.push((file.to_owned(), format!("an item of {name}"))),
+                        None => {
+                            let why = "the agent needs another endpoint, and learns the rest there";
+                            self.ignored.push((file.to_owned(), format!("an item of {name}"), why));
+                        }
                     }
                 }
                 return None;
@@ -208,6 +228,8 @@ impl Config {
 
         match plain_name {
             "node_name" => set_text(&mut self.node, value),
+            "datacenter" => set_text(&mut self.expected.datacenter, value),
+            "domain" => set_text(&mut self.expected.domain, value),
             "data_dir" => set_text(&mut self.data_dir, value),
             "acl.tokens.agent" | "acl_agent_token" => set_text(&mut self.tokens.agent, value),
             "acl.tokens.default" | "acl_token" => set_text(&mut self.tokens.default, value),
@@ -217,20 +239,20 @@ impl Config {
             }
             "enable_local_script_checks" => set_flag(&mut self.allows_scripts, value),
             "leave_on_terminate" => set_flag(&mut self.leaves_on_terminate, value),
-            "advertise_addr" => set_address(&mut self.advertise_address, value),
-            "bind_addr" => set_address(&mut self.bind_address, value),
-            "client_addr" => set_addresses(&mut self.client_addresses, value),
-            "addresses.http" => set_addresses(&mut self.http.addresses, value),
-            "addresses.dns" => set_addresses(&mut self.dns.addresses, value),
+            "advertise_addr" => set_addresses(&mut self.advertise_address, (file, name), value),
+            "bind_addr" => set_addresses(&mut self.bind_address, (file, name), value),
+            "client_addr" => set_addresses(&mut self.client_addresses, (file, name), value),
+            "addresses.http" => set_addresses(&mut self.http.addresses, (file, name), value),
+            "addresses.dns" => set_addresses(&mut self.dns.addresses, (file, name), value),
             "ports.http" => set_port(&mut self.http.port, value),
             "ports.dns" => set_port(&mut self.dns.port, value),
             "ports.serf_lan" => {
                 self.gossip_port = value.as_u64().and_then(|port| port.try_into().ok());
-                Fate::Ignored
+                Fate::Honoured
             }
             // The cluster decides whether it has authentication, and the agent checks that.
             "acl.default_policy" | "acl_default_policy" if value == "deny" => {
-                self.needs_authentication = true;
+                self.expected.needs_authentication = true;
                 Fate::Honoured
             }
             "acl.enabled" if is_on => Fate::Honoured,
@@ -247,7 +269,7 @@ impl Config {
             }
             _ => match name.strip_prefix("node_meta.") {
                 Some(key) => self.set_label(key, value),
-                None => lacking_protection(plain_name, value).map_or(Fate::Ignored, Fate::Refused),
+                None => fate_of_unused(plain_name, value),
             },
         }
     }
@@ -263,34 +285,26 @@ impl Config {
     }
 }
 
-/// Returns which protection the agent lacks, if this setting asks for one.
-fn lacking_protection(name: &str, value: &Value) -> Option<&'static str> {
-    if !is_set(value) {
-        return None;
+/// Decides about a setting that the agent does not read.
+fn fate_of_unused(name: &str, value: &Value) -> Fate {
+    // DNS always allows stale answers, so here it is `false` that asks for something.
+    if is_set(value) == (name == "dns_config.allow_stale") {
+        return Fate::Ignored("it asks for nothing");
     }
-    Some(match name {
-        "ports.https" if value.as_i64() > Some(0) => "the agent does not serve HTTPS",
-        "verify_incoming" | "verify_incoming_https" => {
-            "the agent asks no program for a certificate"
-        }
-        "tls_min_version" if value == "TLSv1_3" || value == "tls13" => "the agent accepts TLS 1.2",
-        "http_config.block_endpoints" => "the agent serves all endpoints",
-        "http_config.allow_write_http_from" => "the agent takes writes from any address",
-        "acl.down_policy" | "acl_down_policy" if value == "deny" => {
-            "without a quorum, the agent goes on with the rights that it has last seen"
-        }
-        "acl.enable_key_list_policy" | "acl_enable_key_list_policy" => {
-            "whoever may read keys may list them"
-        }
-        "discard_check_output" => "the catalog gets the output of each check",
-        "audit.enabled" => "only the members have an audit log",
-        "partition" | "segment" if value != "default" => "all nodes share one catalog",
-        _ => return None,
-    })
+    if let Some(lack) = lacking_protection(name, value) {
+        return Fate::Refused(lack);
+    }
+    if let Some(lack) = lacking_feature(name) {
+        return Fate::Unsupported(lack);
+    }
+    why_ignored(name).map_or(Fate::Unsupported("it knows no such setting"), Fate::Ignored)
 }
 
 fn parse_document(file: &str, text: &str) -> Result<Value, AgentError> {
-    let document = match file.ends_with(".json") {
+    // HCL 1 includes JSON, and reads an empty file, which templates leave.
+    let is_json =
+        text.trim_start().starts_with('{') || file.ends_with(".json") && !text.trim().is_empty();
+    let document = match is_json {
         true => serde_json::from_str(text).map_err(|error| error.to_string()),
         false => hcl::parse(text),
     };
@@ -358,28 +372,18 @@ fn set_port(target: &mut Option<i64>, value: &Value) -> Fate {
     if target.is_some() { Fate::Honoured } else { Fate::Invalid("a port, or -1") }
 }
 
-/// A template is ignored, so the node gets the address from which it reaches a member.
-fn set_address(target: &mut Option<IpAddr>, value: &Value) -> Fate {
-    *target = value.as_str().and_then(parse_address);
-    if target.is_some() { Fate::Honoured } else { Fate::Ignored }
-}
-
-fn set_addresses(target: &mut Option<Vec<IpAddr>>, value: &Value) -> Fate {
+fn set_addresses(
+    target: &mut Option<Addresses>,
+    (file, name): (&str, &str),
+    value: &Value,
+) -> Fate {
     let Some(text) = value.as_str() else { return Fate::Invalid("text") };
     if text.contains("unix://") {
         return Fate::Refused("the agent has no Unix socket, and any local user reaches its port");
     }
-    *target = text.split_whitespace().map(parse_address).collect();
-    if target.is_some() {
-        return Fate::Honoured;
-    }
-    // A template must not fall back on `client_addr`, which may be wider.
-    *target = Some(vec![Ipv4Addr::LOCALHOST.into()]);
-    Fate::Ignored
-}
-
-fn parse_address(text: &str) -> Option<IpAddr> {
-    text.trim_matches(['[', ']']).parse().ok()
+    let setting = format!("{file}: {name}");
+    *target = (!text.trim().is_empty()).then(|| Addresses { setting, text: text.to_owned() });
+    Fate::Honoured
 }
 
 #[cfg(test)]
@@ -407,17 +411,42 @@ mod tests {
         let config = parse(&[("1.hcl", first), ("2.json", second)]).expect("it is valid");
 
         assert_eq!((config.node.as_deref(), &*config.meta["Zone"]), (Some("b"), "b"));
-        assert_eq!(config.address(), "10.0.0.9".parse().ok());
-        assert_eq!(texts(&config.listen_http()), "10.0.0.9:9500 [::1]:9500");
-        assert_eq!(config.listen_dns(), []);
+        assert_eq!(config.address(&Interfaces::default()), Ok("10.0.0.9".parse().ok()));
+        assert_eq!(
+            texts(&config.listen_http(&Interfaces::default()).expect("no template")),
+            "10.0.0.9:9500 [::1]:9500"
+        );
+        assert_eq!(config.listen_dns(&Interfaces::default()), Ok(Vec::new()));
         assert_eq!(
             texts(&config.endpoints(Scheme::Http)).replace("http://", ""),
             "m1:8500 m1:9500 m2:8500 m2:9500 [::2]:8500 [::2]:9500 m3:7000"
         );
         let Tokens { agent, default, .. } = &config.tokens;
         assert_eq!((agent.as_deref(), default.as_deref()), (Some("x"), Some("y")));
-        let ignored = Vec::from_iter(config.ignored.iter().map(|(_, name)| name));
+        let ignored = Vec::from_iter(config.ignored.iter().map(|(_, name, _)| name));
         assert_eq!(ignored, ["an item of retry_join", "log_level", "verify_incoming"]);
+    }
+
+    #[test]
+    fn json_is_read_under_either_name_and_an_empty_file_says_nothing() {
+        let config = parse(&[("a.hcl", r#" {"node_name": "a"}"#), ("b.json", "\n")]);
+        assert_eq!(config.expect("it is valid").node.as_deref(), Some("a"));
+    }
+
+    #[test]
+    fn a_setting_that_is_unknown_or_would_change_an_answer_stops_the_start() {
+        for (text, name) in [
+            ("node_nmae = \"a\"", "node_nmae"),
+            ("recursors = [\"10.0.0.53\"]", "recursors"),
+            ("dns_config { only_passing = true }", "dns_config.only_passing"),
+            ("dns_config { allow_stale = false }", "dns_config.allow_stale"),
+        ] {
+            let error = parse(&[("a.hcl", text)]).err().expect(text).to_string();
+            assert!(error.contains(&format!("cannot honour {name},")), "{error}");
+        }
+        let harmless =
+            "dns_config { allow_stale = true, node_ttl = \"1s\" }\nui_config { enabled = true }";
+        assert_eq!(parse(&[("a.hcl", harmless)]).expect("it is valid").ignored.len(), 3);
     }
 
     #[test]

@@ -7,21 +7,10 @@ use serde_json::Value;
 use super::Options;
 use super::config::{Config, Item};
 use super::hcl::items_of;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::http::{BodyParser, Fields};
 use crate::state::catalog::{Change, Registration};
 use crate::state::paths::Kind;
-
-/// The fields of a service in Consul's files, without their underscores.
-const SERVICE_FIELDS: &str = "ID Name Tags Address Port Ports SocketPath Meta TaggedAddresses \
-    Weights EnableTagOverride Checks Token Kind Proxy Connect Locality Namespace Partition";
-
-/// The same for a check.
-const CHECK_FIELDS: &str = "ID CheckID Name Notes ServiceID Token Status Interval Timeout TTL \
-    HTTP Method Header Body DisableRedirects TCP TCPUseTLS GRPC GRPCUseTLS TLSSkipVerify \
-    TLSServerName Args Script ScriptArgs Shell DockerContainerID UDP H2PING H2PINGUseTLS OSService \
-    AliasNode AliasService SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical \
-    DeregisterCriticalServiceAfter OutputMaxSize Namespace Partition";
 
 /// One service with its checks, or one check.
 pub(super) struct Definition {
@@ -72,28 +61,12 @@ fn registration(kind: Kind, mut item: Value, parser: BodyParser<'_>) -> Result<B
         Kind::Service => {
             gather(&mut item, &["check", "checks"], "checks");
             gather(&mut item, &["ports"], "ports");
-            check_names(&item, SERVICE_FIELDS)?;
-            items_of(&item["checks"]).iter().try_for_each(|own| check_names(own, CHECK_FIELDS))?;
             parser.service(Fields::of(&item, "a service")?, false)?
         }
-        Kind::Check => {
-            check_names(&item, CHECK_FIELDS)?;
-            parser.check(Fields::of(&item, "a check")?)?
-        }
+        Kind::Check => parser.check(Fields::of(&item, "a check")?)?,
     };
     let Change::Register(registration) = change else { unreachable!("it is a definition") };
     Ok(registration)
-}
-
-/// Refuses a field that is not among the `known` ones. A misspelt `check` would leave its service
-/// without one.
-fn check_names(item: &Value, known: &str) -> Result<()> {
-    let is_known =
-        |name: &str| known.split(' ').any(|own| own.eq_ignore_ascii_case(&name.replace('_', "")));
-    match Fields::of(item, "a definition")?.entries().find(|(name, _)| !is_known(name)) {
-        Some((name, _)) => Err(Error::bad_request(format!("unknown field {name:?}"))),
-        None => Ok(()),
-    }
 }
 
 /// Puts the blocks of a service that have one of the `names` into one array, which is called `all`.

@@ -98,9 +98,11 @@ impl<'a> Parser<'a> {
         if !self.rest().starts_with('"') {
             return Some(self.word().to_owned()).filter(|word| !word.is_empty()).ok_or("a name");
         }
-        let mut texts = serde_json::Deserializer::from_str(self.0).into_iter();
-        let text = texts.next().and_then(Result::ok).ok_or("a closing quote, or a known escape")?;
-        self.0 = &self.0[texts.byte_offset()..];
+        let line = self.0.lines().next().unwrap_or_default();
+        let (bytes, rest) =
+            jangada_text::unquote(line).ok_or("a closing quote, or a known escape")?;
+        let text = String::from_utf8(bytes).map_err(|_| "escapes that give UTF-8")?;
+        self.0 = &self.0[line.len() - rest.len()..];
         Ok(text)
     }
 
@@ -148,7 +150,7 @@ mod tests {
     #[test]
     fn files_are_read_as_consul_reads_them() {
         let text = r#"
-            service { name = "a#", port = 80 meta { "a-b" = "c" } } // one
+            service { name = "a\x23", port = 80 meta { "a-b" = "c" } } // one
             service = { tags = ["x",], /* two */ tagged "lan" { on = true } }
             notes = <<-END
               text

@@ -20,7 +20,7 @@ use super::members::{Repeat, no_leader};
 use super::registry::encode;
 use super::{Address, Agent, AgentError, Channel, State};
 use crate::error::{Error, Result};
-use crate::state::agents::{REMOVED_DIGEST, Renewal, Renewed, UnitId, Update};
+use crate::state::agents::{Expected, REMOVED_DIGEST, Renewal, Renewed, UnitId, Update};
 
 /// How often the lease is renewed within its TTL. A member has as long as the interval to answer,
 /// so several can fail in a row before the lease ends.
@@ -203,11 +203,10 @@ impl<R: Runtime> Agent<R> {
                 state.status = NodeStatus::Failed;
             }
 
-            // With this flag, a cluster without authentication refuses the renewal. The agent sets
-            // it only until it has joined, or disabling authentication later would fail all nodes.
-            let needs_authentication = state.needs_authentication && !has_joined;
-            let renewal =
-                Renewal { sender: state.registry.sender.clone(), revives, needs_authentication };
+            // A cluster that differs refuses the renewal. The agent says what it expects only until
+            // it has joined, or disabling authentication later would fail all nodes.
+            let expected = if has_joined { Expected::default() } else { state.expected.clone() };
+            let renewal = Renewal { sender: state.registry.sender.clone(), revives, expected };
             request("renew", encode(&renewal), state.agent_token().as_deref())
         };
 

@@ -282,7 +282,7 @@ impl<R: Runtime> Agent<R> {
                 // An agent whose files count on authentication must not move to a cluster that has
                 // none. At the first start, the renewal finds that out, and stops the agent.
                 Ok(Hello { has_authentication: false, .. })
-                    if state.needs_authentication && known_id.is_some() =>
+                    if state.expected.needs_authentication && known_id.is_some() =>
                 {
                     "it belongs to another cluster, which has no authentication".to_owned()
                 }

@@ -17,6 +17,7 @@
 //! 4. Nothing that a program on the host sends delays a renewal, or makes the agent leave a member
 //!    that still renews its lease.
 
+mod addresses;
 mod config;
 #[cfg(test)]
 mod costs;
@@ -36,6 +37,7 @@ mod requests;
 mod system;
 #[cfg(test)]
 mod tests;
+mod unused_settings;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -57,6 +59,7 @@ use crate::http::HttpServer;
 use crate::member::{Caller, Warnings};
 use crate::metrics::Metrics;
 use crate::settings::Settings;
+use crate::state::agents::Expected;
 use crate::state::agents::UnitId;
 use crate::state::records::{Labels, Node, uuid};
 use config::{Config, Tokens};
@@ -226,9 +229,8 @@ struct State {
     /// The token in the token file, and those in the configuration files.
     own_token: Option<String>,
     tokens: Tokens,
-    /// Whether the files count on the cluster's authentication. The agent then does not join a
-    /// cluster that has none.
-    needs_authentication: bool,
+    /// What the files count on. The agent does not join a cluster that differs.
+    expected: Expected,
     /// How many definitions in the files the agent cannot serve.
     left_out: usize,
 }
@@ -363,8 +365,8 @@ impl<R: Runtime> Agent<R> {
     fn reload(self: &Arc<Self>) -> Result<Vec<String>, AgentError> {
         let config = Config::parse(&self.io.read_files()?)?;
         config.require_verified_members(self.options.verifies_members)?;
-        for (file, setting) in &config.ignored {
-            tracing::warn!(file, setting, "ignored a setting that the agent cannot honour");
+        for (file, setting, reason) in &config.ignored {
+            tracing::warn!(file, setting, reason, "ignored a setting that has no effect");
         }
         let definitions = files::parse(&config, &self.options);
 
@@ -377,7 +379,7 @@ impl<R: Runtime> Agent<R> {
         }
         state.left_out = left_out.len();
         state.tokens = config.tokens;
-        state.needs_authentication = config.needs_authentication;
+        state.expected = config.expected;
 
         self.changed(state);
         self.tick(state);

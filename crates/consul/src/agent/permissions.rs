@@ -159,7 +159,7 @@ impl State {
         match &self.registry.cluster {
             Some(cluster) => cluster.has_authentication,
             // No member has accepted a renewal yet, so the agent goes by its own settings.
-            None => self.needs_authentication || self.agent_token().is_some(),
+            None => self.expected.needs_authentication || self.agent_token().is_some(),
         }
     }
 }

@@ -13,6 +13,7 @@ use jangada_tls::Dialer;
 use tokio::net::UdpSocket;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::addresses::Interfaces;
 use super::config::Config;
 use super::system::{Connector, Files, System, own_address};
 use super::{Agent, AgentError, Options, all_networks};
@@ -53,25 +54,30 @@ pub struct ProcessOptions {
 
 impl ProcessOptions {
     /// Fills in what the options leave to the files. These settings take effect only at the start.
-    fn complete(&mut self, config: Config) {
+    fn complete(&mut self, config: Config) -> Result<(), AgentError> {
+        // A sandbox may hide them, which matters only if a setting has a template.
+        let host = &Interfaces::of_host().unwrap_or_default();
         let agent = &mut self.agent;
         if agent.endpoints.is_empty() {
             let scheme = if self.tls.is_some() { Scheme::Https } else { Scheme::Http };
             agent.endpoints = config.endpoints(scheme);
         }
         if self.listen_http.is_empty() {
-            self.listen_http = config.listen_http();
+            self.listen_http = config.listen_http(host)?;
         }
         if self.listen_dns.is_empty() {
-            self.listen_dns = config.listen_dns();
+            self.listen_dns = config.listen_dns(host)?;
         }
-        agent.address = agent.address.or(config.address());
+        if agent.address.is_none() {
+            agent.address = config.address(host)?;
+        }
         if agent.node.is_empty() {
             agent.node = config.node.unwrap_or_else(|| self.host_name.clone());
         }
         agent.allows_scripts |= config.allows_scripts;
         self.leaves_on_terminate |= config.leaves_on_terminate;
         self.data_dir = self.data_dir.take().or(config.data_dir);
+        Ok(())
     }
 }
 
@@ -85,7 +91,7 @@ pub async fn serve(mut options: ProcessOptions) -> Result<(), AgentError> {
     let no_signals = |error| AgentError(format!("cannot receive signals: {error}"));
     let mut signals = Signals::open().map_err(no_signals)?;
     let mut hangup = signal(SignalKind::hangup()).map_err(no_signals)?;
-    options.complete(Config::parse(&options.files.read_config()?)?);
+    options.complete(Config::parse(&options.files.read_config()?)?)?;
     let (leaves, memory_bytes) = (options.leaves_on_terminate, options.memory_bytes);
 
     // An agent that cannot listen must not take the node.

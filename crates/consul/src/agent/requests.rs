@@ -20,10 +20,10 @@ use super::{Agent, Channel};
 use crate::dns::{self, DnsServer, Transport};
 use crate::error::{Error, Result};
 use crate::http::{
-    CLUSTER_HEADER, Call, HttpServer, NODE_HEADER, Parameters, Report, Request, describe_agent,
-    describe_version, indent, may_indent, response_of, token_of,
+    CLUSTER_HEADER, Call, HttpServer, NODE_HEADER, Parameters, Report, Request, SCOPE_HEADERS,
+    describe_agent, describe_version, indent, may_indent, response_of, token_of,
 };
-use crate::member::{Caller, Server};
+use crate::member::{Caller, Consistency, Server};
 use crate::queries::Page;
 use crate::settings::Settings;
 use crate::state::agents::{ClusterFacts, Scope, hash_of};
@@ -38,7 +38,8 @@ const DNS_PATIENCE: Duration = Duration::from_millis(400);
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The headers of a request that a member needs.
-const FORWARDED_HEADERS: [&str; 3] = ["x-consul-token", "authorization", "accept"];
+const FORWARDED_HEADERS: [&str; 5] =
+    ["x-consul-token", "authorization", "accept", SCOPE_HEADERS[0], SCOPE_HEADERS[1]];
 
 impl<R: Runtime> Server for Agent<R> {
     fn settings(&self) -> &Settings {
@@ -235,7 +236,9 @@ impl<R: Runtime> Agent<R> {
         let cut_off = || Err(Error::failed("No cluster leader can be reached"));
         let is_about_members = head.uri.path().starts_with("/v1/status/")
             || head.uri.path().starts_with("/v1/agent/members");
-        let needs_quorum = !parameters.has("stale") && !is_about_members;
+        let needs_quorum =
+            parameters.consistency().is_ok_and(|own| own == Consistency::Linearizable)
+                && !is_about_members;
         if needs_quorum && self.is_cut_off() {
             return cut_off();
         }

@@ -61,8 +61,7 @@ impl Files {
         let mut files = Vec::new();
         for path in &self.config_paths {
             for file in files_at(path).map_err(|error| unreadable(path, error))? {
-                let text =
-                    std::fs::read_to_string(&file).map_err(|error| unreadable(&file, error))?;
+                let text = jangada_text::read(&file).map_err(|error| unreadable(&file, error))?;
                 files.push((file.display().to_string(), text));
             }
         }
@@ -271,7 +270,7 @@ impl AgentIo for System {
 
     fn read_token(&self) -> Result<Option<String>, AgentError> {
         let Some(path) = &self.files.token_file else { return Ok(None) };
-        let problem = match std::fs::read_to_string(path) {
+        let problem = match jangada_text::read(path) {
             Ok(text) if text.trim().lines().count() == 1 => {
                 return Ok(Some(text.trim().to_owned()));
             }

@@ -13,9 +13,10 @@ use super::{fields, renew};
 use crate::error::{Error, Result};
 use crate::member::{Caller, Consistency, Member, work};
 use crate::queries::{Answer, Page, Query};
+use crate::settings::Settings;
 use crate::state::agents::{
-    ClusterFacts, MemberUrls, NodeLease, PermissionQuery, Renewal, Renewed, Scope, Sender, Unit,
-    UnitId, Update,
+    ClusterFacts, Expected, MemberUrls, NodeLease, PermissionQuery, Renewal, Renewed, Scope,
+    Sender, Unit, UnitId, Update,
 };
 use crate::state::catalog::Registration;
 use crate::state::paths::Kind;
@@ -193,7 +194,8 @@ async fn renew_node<B: MemberApi>(
     if member.is_cut_off() {
         return Err(RequestError::NoLeader.into());
     }
-    if renewal.needs_authentication {
+    require_names(&renewal.expected, settings)?;
+    if renewal.expected.needs_authentication {
         require_authentication(member).await?;
     }
 
@@ -234,6 +236,26 @@ async fn renew_node<B: MemberApi>(
     };
     let members = member.merge_urls(MemberUrls::new());
     Ok(Page::json(&Renewed { is_alive, was_alive, grace_seconds, cluster, members, digests }))
+}
+
+/// Fails if the agent's files are meant for another datacenter or domain.
+fn require_names(expected: &Expected, settings: &Settings) -> Result<()> {
+    for (setting, expected, own) in [
+        ("datacenter", &expected.datacenter, &settings.datacenter),
+        ("domain", &expected.domain, &settings.domain),
+    ] {
+        if expected
+            .as_ref()
+            .is_some_and(|name| !name.trim_end_matches('.').eq_ignore_ascii_case(own))
+        {
+            let text = format!(
+                "the agent's files name another {setting} than {own}; check its endpoints, and the \
+                 members' --consul-{setting}"
+            );
+            return Err(Error::Refused(StatusCode::PRECONDITION_FAILED, text));
+        }
+    }
+    Ok(())
 }
 
 async fn require_authentication<B: MemberApi>(member: &Member<B>) -> Result<()> {

@@ -14,8 +14,8 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use jangada_listen::{
-    Connection, Front, Grant, Limiter, MESSAGE_TIMEOUT, Resource, SMALL_BYTES, Share,
-    ShutdownSignal, Transport, host_is_allowed,
+    BrowserRefusal, Connection, Front, Grant, Limiter, MESSAGE_TIMEOUT, Resource, SMALL_BYTES,
+    Share, ShutdownSignal,
 };
 
 use super::{HttpServer, response_of};
@@ -56,9 +56,11 @@ impl<S: HttpServer> Front for HttpFront<Arc<S>> {
     async fn serve(self, connection: Connection) -> io::Result<()> {
         let Connection { stream, client, slot, stopping } = connection;
         let remote = client.remote.ok_or_else(|| io::Error::other("the client has no address"))?;
-        let (caller, transport) = (Caller::new(remote, slot.share().clone()), client.transport);
+        let caller = Caller::new(remote, slot.share().clone());
         let service = service_fn(move |request| {
-            let answered = receive(Arc::clone(&self.server), caller.clone(), transport, request);
+            let admitted =
+                self.server.settings().browsers.check(&request, &client).map(|()| request);
+            let answered = receive(Arc::clone(&self.server), caller.clone(), admitted);
             Box::pin(async move { Ok::<_, Infallible>(answered.await.map(Full::new)) })
         });
         let mut server = http1::Builder::new();
@@ -84,14 +86,12 @@ impl<S: HttpServer> Front for HttpFront<Arc<S>> {
 async fn receive(
     server: Arc<impl HttpServer>,
     caller: Caller,
-    transport: Transport,
-    request: Request<Incoming>,
+    request: std::result::Result<Request<Incoming>, BrowserRefusal>,
 ) -> Response<Bytes> {
-    if !host_is_allowed(&request, transport, &server.settings().host_whitelist) {
-        let text = "the request is for a host that --host-whitelist does not name";
-        return response_of(Page::text(StatusCode::MISDIRECTED_REQUEST, text));
-    }
-    let (head, body) = request.into_parts();
+    let (head, body) = match request {
+        Ok(request) => request.into_parts(),
+        Err(refusal) => return response_of(Page::text(refusal.status, refusal.text)),
+    };
     let (body, _memory) = match body.is_end_stream() {
         true => (Bytes::new(), None),
         false => match Box::pin(read_body(&caller.share, body)).await {

@@ -10,6 +10,7 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 use serde_json::Value;
 
 use super::fields::{Fields, texts_of};
+use super::known_fields as known;
 use super::parameters::check_datacenter;
 use crate::error::{Error, Result};
 use crate::settings::Settings;
@@ -85,6 +86,7 @@ impl BodyParser<'_> {
     /// Parses the body of `/v1/agent/service/register`. A check without an ID gets `service:ID`, or
     /// `service:ID:1` and so on if there are several.
     pub(crate) fn service(self, fields: Fields<'_>, replaces_checks: bool) -> Result<Change> {
+        known::SERVICE.check(fields)?;
         let node = Node::of_agent(self.origin);
         let mut instance = instance(fields, &node.node, "Name")?;
         // Consul's agent adds these tagged addresses, for clients that choose one by its family.
@@ -137,6 +139,7 @@ impl BodyParser<'_> {
     /// Parses a check that Consul's agent would run. The caller fills in the check's ID, name and
     /// instance.
     fn agent_check(self, fields: Fields<'_>) -> Result<Check> {
+        known::CHECK.check(fields)?;
         let after = fields.duration("DeregisterCriticalServiceAfter")?;
         Ok(Check {
             node: Node::name_of(self.origin),
@@ -228,6 +231,7 @@ impl BodyParser<'_> {
 
     /// Parses the body of `/v1/catalog/register`.
     pub(super) fn catalog_entry(self, fields: Fields<'_>) -> Result<Change> {
+        known::CATALOG_ENTRY.check(fields)?;
         check_datacenter(&fields.text("Datacenter")?, self.settings)?;
         let node = Node {
             node: fields.text("Node")?,
@@ -245,6 +249,7 @@ impl BodyParser<'_> {
             return Err(Error::failed("Must provide address if SkipNodeUpdate is not set"));
         }
         let service = Some(fields.object("Service")?).filter(|service| !service.is_blank());
+        service.map(|service| known::CATALOG_SERVICE.check(service)).transpose()?;
         let instance =
             service.map(|service| instance(service, &node.node, "Service")).transpose()?;
         let checks = checks_in(fields, &node, instance.as_ref())?;
@@ -256,6 +261,7 @@ impl BodyParser<'_> {
     /// Parses the body of `/v1/catalog/deregister`, which removes an instance, a check or, if it
     /// names neither, the whole node.
     pub(super) fn removal(self, fields: Fields<'_>) -> Result<Change> {
+        known::REMOVAL.check(fields)?;
         check_datacenter(&fields.text("Datacenter")?, self.settings)?;
         let node = fields.text("Node")?;
         Ok(match (fields.text("ServiceID")?, fields.text("CheckID")?) {
@@ -268,6 +274,7 @@ impl BodyParser<'_> {
 
     /// Parses the body of `/v1/session/create`. The session has no ID yet.
     pub(super) fn session(self, fields: Fields<'_>, own_node: String) -> Result<Session> {
+        known::SESSION.check(fields)?;
         let behavior = match &*fields.text("Behavior")? {
             "" | "release" => Behavior::Release,
             "delete" => Behavior::Delete,
@@ -278,8 +285,10 @@ impl BodyParser<'_> {
             Some(Some(seconds @ ..LOCK_DELAY_SECONDS_BELOW)) => Duration::from_secs(seconds),
             Some(_) => fields.duration("LockDelay")?,
         };
-        let service_checks =
-            fields.objects("ServiceChecks")?.into_iter().map(|check| check.text("ID"));
+        let service_checks = fields
+            .objects("ServiceChecks")?
+            .into_iter()
+            .map(|check| known::SERVICE_CHECK.check(check).and_then(|()| check.text("ID")));
         let service_checks: Vec<String> = service_checks.collect::<Result<_>>()?;
         let checks = fields.texts("Checks")?;
         let mut node_checks = fields.texts("NodeChecks")?;
@@ -345,6 +354,9 @@ fn instance(fields: Fields<'_>, node: &str, name: &str) -> Result<Instance> {
     if wants_sidecar || ["Kind", "Proxy", "Connect"].into_iter().any(|name| fields.is_set(name)) {
         return Err(Error::unsupported("the service mesh: Kind, Proxy and Connect"));
     }
+    if fields.is_set("SocketPath") {
+        return Err(Error::unsupported("services at a SocketPath"));
+    }
     let service = required(fields.text(name)?, "Missing service name")?;
     let address = fields.text("Address")?;
     if matches!(&*address, "0.0.0.0" | "::" | "[::]") {
@@ -353,10 +365,12 @@ fn instance(fields: Fields<'_>, node: &str, name: &str) -> Result<Instance> {
     let mut tagged_addresses = BTreeMap::new();
     for (tag, value) in fields.object("TaggedAddresses")?.entries() {
         let tagged = Fields::of(value, "TaggedAddresses")?;
+        known::TAGGED_ADDRESS.check(tagged)?;
         let address = tagged.text("Address")?;
         let port = tagged.number("Port")?;
         tagged_addresses.insert(tag.clone(), TaggedAddress { address, port });
     }
+    known::WEIGHTS.check(fields.object("Weights")?)?;
     let weights = match fields.object("Weights")? {
         given if given.is_blank() => Weights { passing: 1, warning: 1 },
         given => Weights { passing: given.number("Passing")?, warning: given.number("Warning")? },
@@ -389,6 +403,7 @@ fn ports_in(fields: Fields<'_>) -> Result<(u16, Vec<NamedPort>)> {
     let mut ports = Vec::new();
     let mut names = BTreeSet::new();
     for given in fields.objects("Ports")? {
+        known::NAMED_PORT.check(given)?;
         let (name, port) = (given.text("Name")?, given.number("Port")?);
         if name.trim().is_empty() || port == 0 || !names.insert(name.clone()) {
             return invalid("each needs a Port, and a Name of its own");
@@ -431,6 +446,16 @@ pub(super) fn check_count(checks: usize) -> Result<()> {
 /// Parses a check of `/v1/catalog/register`. No member runs such a check, so its status is the one
 /// in the registration.
 fn catalog_check(fields: Fields<'_>, node: &str) -> Result<Check> {
+    known::CATALOG_CHECK.check(fields)?;
+    // Any other type only describes the check.
+    if fields.text("Type")? == "session" {
+        return Err(Error::unsupported("checks of the type session"));
+    }
+    let own_node = fields.text("Node")?;
+    if !own_node.is_empty() && own_node.to_lowercase() != node.to_lowercase() {
+        return Err(Error::failed(format!("check node {own_node:?} does not match node {node:?}")));
+    }
+
     let definition = fields.get("Definition").filter(|_| fields.is_set("Definition"));
     let definition = definition.map(Value::to_string).unwrap_or_default();
     if !fits_definition(&definition) {
@@ -525,10 +550,12 @@ pub(super) fn operations(body: &Value) -> Result<Vec<Operation>> {
 
 /// Parses one item of `/v1/txn`, such as `{"KV": {"Verb": "get", "Key": "a"}}`.
 fn operation(item: Fields<'_>) -> Result<Operation> {
-    if item.get("KV").is_none() {
+    if item.get("KV").is_none() || item.entries().filter(|(_, value)| !value.is_null()).count() > 1
+    {
         return Err(Error::unsupported("operations other than KV in a transaction"));
     }
     let fields = item.object("KV")?;
+    known::KV_OPERATION.check(fields)?;
     let index = fields.number("Index")?;
     let session = fields.text("Session")?;
     let verb = match &*fields.text("Verb")? {

@@ -54,7 +54,7 @@ impl<'a> Fields<'a> {
     /// Returns the first field called `name` that is not `null`, ignoring case and underscores.
     pub(crate) fn get(self, name: &str) -> Option<&'a Value> {
         let mut given = self.entries().filter(|(_, value)| !value.is_null());
-        given.find(|(own, _)| normalised(own).eq(normalised(name))).map(|(_, value)| value)
+        given.find(|(own, _)| is_same_name(own, name)).map(|(_, value)| value)
     }
 
     /// Whether a field has a value other than its type's zero value. Go's clients send zero values
@@ -142,13 +142,17 @@ fn array_of<'a>(value: &'a Value, name: &str) -> Result<&'a [Value]> {
     }
 }
 
+pub(super) fn is_same_name(one: &str, other: &str) -> bool {
+    normalised(one).eq(normalised(other))
+}
+
 /// Returns the bytes by which names are compared: in lower case, and without underscores.
 fn normalised(name: &str) -> impl Iterator<Item = u8> {
     name.bytes().filter(|byte| *byte != b'_').map(|byte| byte.to_ascii_lowercase())
 }
 
 /// Whether a value differs from its type's zero value. An object is set if any of its fields is.
-fn is_set(value: &Value) -> bool {
+pub(super) fn is_set(value: &Value) -> bool {
     match value {
         Value::Null => false,
         Value::Bool(flag) => *flag,

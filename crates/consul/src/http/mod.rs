@@ -5,6 +5,7 @@ mod agents;
 mod connection;
 mod definitions;
 mod fields;
+mod known_fields;
 mod parameters;
 mod routes;
 mod status;
@@ -33,7 +34,7 @@ pub(crate) use agents::{ANY_CLUSTER, CLUSTER_HEADER, NODE_HEADER, SCOPES_MAX, pa
 pub(crate) use connection::{BODY_BYTES_MAX, HttpFront};
 pub(crate) use definitions::BodyParser;
 pub(crate) use fields::Fields;
-pub(crate) use parameters::Parameters;
+pub(crate) use parameters::{Parameters, SCOPE_HEADERS};
 pub(crate) use routes::{Call, Request};
 pub(crate) use status::{Report, agent as describe_agent, version as describe_version};
 

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use http::Uri;
+use http::{HeaderMap, Uri};
 
 use crate::error::{Error, Result};
 use crate::member::{Consistency, Wait};
@@ -14,6 +14,38 @@ use crate::settings::Settings;
 const WAIT_DEFAULT: Duration = Duration::from_secs(5 * 60);
 /// The longest wait that a blocking query can ask for, as in Consul.
 const WAIT_MAX: Duration = Duration::from_secs(10 * 60);
+
+/// The parameters that the routes read, where Consul reads them.
+const HONOURED: &str = "acquire cas consistent datacenter dc enable filter flags format hash index \
+    keys max_stale node-meta note passing pretty raw reason recurse release replace-existing-checks \
+    separator seperator stale tag token wait";
+
+/// The parameters that select what Jangada lacks, unless they have a neutral value.
+const SCOPES: &str = "ap ns partition peer sameness-group segment connect ingress wan";
+
+/// The values with which those select nothing, or everything.
+const NEUTRAL: [&str; 6] = ["", "default", "*", "_all", "0", "false"];
+
+/// The headers that stand for the parameters `ns` and `partition`.
+pub(crate) const SCOPE_HEADERS: [&str; 2] = ["x-consul-namespace", "x-consul-partition"];
+
+/// The parameters that can change neither a result nor a protection.
+const IGNORED: [&str; 8] = [
+    // They allow an older answer than the one that is given.
+    "cached",
+    "leader",
+    // It sorts by network coordinates, and Consul too leaves the order open for nodes without any.
+    "near",
+    // There are no config entries to merge.
+    "merge-central-config",
+    // `force-leave` always removes the node.
+    "prune",
+    // Go's client sends these with any request, but they concern only the keys of gossip.
+    "relay-factor",
+    "local-only",
+    // Scripts in browsers add it to get past caches.
+    "_",
+];
 
 /// The decoded names and values, in the order of the URL. A name may occur several times.
 pub(crate) struct Parameters(Vec<(String, String)>);
@@ -58,25 +90,53 @@ impl Parameters {
             .transpose()
     }
 
-    /// Refuses the unsupported parameters that select data: another datacenter, a namespace
-    /// and the like. Ignoring them would give the client a wrong answer.
-    pub(super) fn check_scope(&self, settings: &Settings) -> Result<()> {
-        check_datacenter(&self.text("dc"), settings)?;
-        let names_other = |name| self.all(name).any(|value| !matches!(value, "" | "default" | "*"));
-        match ["ns", "partition", "peer", "sameness-group"].into_iter().any(names_other) {
-            true => Err(Error::unsupported("namespaces, partitions or peers")),
-            false => Ok(()),
+    /// Refuses the unsupported parameters and `headers` that select data: another datacenter, a
+    /// namespace and the like. Ignoring them would give the client a wrong answer.
+    pub(super) fn check_scope(&self, headers: &HeaderMap, settings: &Settings) -> Result<()> {
+        // As in Consul, the long name outranks the short one.
+        let long_name = self.get("datacenter").filter(|name| !name.is_empty());
+        check_datacenter(long_name.or(self.get("dc")).unwrap_or_default(), settings)?;
+
+        let of_headers = SCOPE_HEADERS.iter().flat_map(|name| headers.get_all(*name));
+        let of_headers = of_headers.map(|value| value.to_str().unwrap_or("?"));
+        let mut scopes = SCOPES.split(' ').flat_map(|name| self.all(name)).chain(of_headers);
+        match scopes.all(|value| NEUTRAL.contains(&value)) {
+            true => Ok(()),
+            false => Err(Error::unsupported(
+                "namespaces, partitions, peers, the WAN or the service mesh",
+            )),
         }
     }
 
-    pub(super) fn consistency(&self) -> Result<Consistency> {
-        match (self.has("stale"), self.has("consistent")) {
-            (true, true) => Err(Error::bad_request(
-                "Cannot specify ?stale with ?consistent, conflicting semantics.",
-            )),
-            (true, false) => Ok(Consistency::Stale),
-            (false, _) => Ok(Consistency::Linearizable),
+    /// Refuses a parameter that Consul does not have. Consul ignores it, but a misspelt `cas` would
+    /// make a write unconditional.
+    pub(super) fn check_names(&self) -> Result<()> {
+        let known = HONOURED.split(' ').chain(SCOPES.split(' ')).chain(IGNORED);
+        let is_known = |name: &str| name.is_empty() || known.clone().any(|own| own == name);
+        match self.0.iter().find(|(name, _)| !is_known(name)) {
+            Some((name, _)) => Err(Error::bad_request(format!("Unknown parameter {name:?}"))),
+            None => Ok(()),
         }
+    }
+
+    pub(crate) fn consistency(&self) -> Result<Consistency> {
+        let invalid = || Error::bad_request("Invalid max_stale value");
+        let age_max = self.get("max_stale").filter(|text| !text.is_empty());
+        let age_max = age_max.map(|text| jangada_ops::parse_duration(text).ok_or_else(invalid));
+        let consistency = match age_max.transpose()?.filter(|age| !age.is_zero()) {
+            Some(age_max) => Consistency::NoOlderThan(age_max),
+            // Consul takes even `stale=false` for true.
+            None if self.flag("stale").is_ok_and(|is_on| is_on != Some(true)) => {
+                Consistency::Linearizable
+            }
+            None => Consistency::Stale,
+        };
+        if consistency != Consistency::Linearizable && self.has("consistent") {
+            return Err(Error::bad_request(
+                "Cannot specify ?stale with ?consistent, conflicting semantics.",
+            ));
+        }
+        Ok(consistency)
     }
 
     /// Returns the index and the timeout of a blocking query, or `None` if the query is to be

@@ -10,6 +10,7 @@ use percent_encoding::percent_decode_str;
 use super::agents::{AgentCall, NODE_HEADER};
 use super::definitions::{self, BodyParser, required};
 use super::fields::{self, Fields};
+use super::known_fields;
 use super::parameters::Parameters;
 use super::status::Report;
 use crate::dns::Transport;
@@ -107,18 +108,33 @@ impl Request<'_> {
                 "Jangada serves Consul's API below /v1/. Its web UI is on the client port.",
             ));
         };
-        self.parameters.check_scope(self.settings)?;
+        self.parameters.check_scope(&self.head.headers, self.settings)?;
         let (family, rest) = split(path);
         let call = match self.head.method {
-            _ if family == "kv" => return self.kv(rest),
+            _ if family == "kv" => Some(self.kv(rest)?),
             Method::GET => self.get(family, rest)?,
             Method::PUT => self.put(family, rest)?,
             _ => None,
         };
         match call {
-            Some(call) => Ok(call),
+            Some(call) => self.check_conditions(&call).map(|()| call),
             None if self.is_known(family, rest) => Err(self.wrong_method()),
             None => Err(unknown(path)),
+        }
+    }
+
+    /// Refuses unknown parameters, and conditions that `call` would not keep.
+    fn check_conditions(&self, call: &Call) -> Result<()> {
+        self.parameters.check_names()?;
+        let unkept: &[&str] = match call {
+            Call::Query(Query::Filtered(..), ..) | Call::Status(Report::Members(_)) => &[],
+            Call::Kv(_) if self.head.method == Method::DELETE => &["filter", "acquire", "release"],
+            Call::Kv(_) | Call::Query(..) | Call::Status(_) => &["filter"],
+            _ => &["filter", "acquire", "release", "cas"],
+        };
+        match unkept.iter().find(|name| !self.parameters.text(name).is_empty()) {
+            Some(name) => Err(Error::bad_request(format!("This request takes no ?{name}"))),
+            None => Ok(()),
         }
     }
 
@@ -184,6 +200,10 @@ impl Request<'_> {
             },
             Method::DELETE => match (cas, recurses) {
                 (None, false) => Verb::Delete,
+                // Consul would delete the tree, which cannot have been meant.
+                (None, true) if matches!(parameters.flag("recurse"), Ok(Some(false))) => {
+                    return Err(Error::bad_request("To delete one key, leave out ?recurse"));
+                }
                 (None, true) => Verb::DeleteTree,
                 (Some(index), false) => Verb::DeleteCas(index),
                 (Some(_), true) => return Err(conflict()),
@@ -332,8 +352,10 @@ impl Request<'_> {
             ("check", "warn") => heartbeat(Status::Warning, self.parameters.text("note"))?,
             ("check", "fail") => heartbeat(Status::Critical, self.parameters.text("note"))?,
             ("check", "update") => {
-                let (name, output) =
-                    self.with_body(|_, body| Ok((body.text("Status")?, body.text("Output")?)))?;
+                let (name, output) = self.with_body(|_, body| {
+                    known_fields::CHECK_UPDATE.check(body)?;
+                    Ok((body.text("Status")?, body.text("Output")?))
+                })?;
                 let invalid = || Error::bad_request(format!("Invalid check status: '{name}'"));
                 heartbeat(Status::parse(&name).ok_or_else(invalid)?, output)?
             }

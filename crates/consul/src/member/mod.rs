@@ -135,7 +135,12 @@ pub(crate) enum Consistency {
     Linearizable,
     /// The read sees whatever this member has applied.
     Stale,
+    /// Linearizable, or stale without a leader if this member lost that so recently (`max_stale`).
+    NoOlderThan(Duration),
 }
+
+/// For how long a member that is cut off may still believe in its leader, at the default timers.
+const LEADER_LOSS_NOTICED: Duration = Duration::from_secs(6);
 
 /// The body of a transaction. It may run several times, so it must have no other effects.
 pub(crate) type Work<T> = Arc<dyn Fn(&mut Transaction<'_>) -> Result<T> + Send + Sync>;
@@ -254,9 +259,20 @@ impl<B: MemberApi> Member<B> {
         (leads && self.api.store().read().standby_epoch().is_none()).then_some(status.term)
     }
 
+    /// Whether a read needs no quorum now.
+    fn may_be_stale(&self, consistency: Consistency) -> bool {
+        match consistency {
+            Consistency::Linearizable => false,
+            Consistency::Stale => true,
+            Consistency::NoOlderThan(age_max) => {
+                self.time_without_leader().is_some_and(|time| time + LEADER_LOSS_NOTICED <= age_max)
+            }
+        }
+    }
+
     /// Waits until this member's state is recent enough for a read.
     pub(crate) async fn catch_up(&self, consistency: Consistency) -> Result<()> {
-        if consistency == Consistency::Stale {
+        if self.may_be_stale(consistency) {
             let status = self.api.status();
             if status.is_quarantined {
                 return Err(RequestError::Corrupt.into());

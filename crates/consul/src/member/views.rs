@@ -173,7 +173,7 @@ impl<B: MemberApi> Member<B> {
             return changed;
         }
         // A member that has lost its leader says so, and the client turns to another.
-        if consistency != Consistency::Stale && self.is_cut_off() {
+        if !self.may_be_stale(consistency) && self.is_cut_off() {
             return Err(RequestError::NoLeader.into());
         }
         self.catch_up(consistency).await?;

@@ -239,8 +239,17 @@ pub(crate) struct Renewal {
     /// Whether a node that has failed becomes healthy again. The agent first sends its statuses, so
     /// that DNS does not name the instances that have died meanwhile.
     pub(crate) revives: bool,
-    /// Whether the agent's files count on authentication, so that it joins no cluster without.
+    #[serde(flatten)]
+    pub(crate) expected: Expected,
+}
+
+/// What an agent's files count on. The agent joins no cluster that differs.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Expected {
     pub(crate) needs_authentication: bool,
+    pub(crate) datacenter: Option<String>,
+    pub(crate) domain: Option<String>,
 }
 
 /// The response to a [`Renewal`].

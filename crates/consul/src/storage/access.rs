@@ -5,21 +5,16 @@
 //! key like any other key. Deleting the token therefore fails the writes in flight and ends the
 //! blocking queries that use it.
 
-use std::fmt::Write;
-
 use bytes::Bytes;
 use jangada_kv::auth::{Access, AuthInfo};
 use jangada_kv::{DeleteRangeRequest, KvError};
+use jangada_store::{STORED_TOKENS, user_of_token};
 use ring::digest::{SHA256, digest};
 
 use super::key_of;
 use super::spans::Span;
 use super::transaction::Transaction;
 use crate::error::{Error, Result};
-
-/// The prefix of the tokens' keys. It is outside `/consul/`, so that a role for all services and
-/// keys does not allow making tokens.
-const TOKENS: &str = "/consul-tokens/";
 
 /// The user whose roles apply to DNS queries and to requests without a token, if that user exists.
 const ANONYMOUS_USER: &str = "consul-anonymous";
@@ -39,14 +34,11 @@ pub(crate) enum Identity {
 }
 
 impl Identity {
-    /// Returns the identity of a client that presents `secret`. The token's key is [`TOKENS`]
-    /// followed by the secret's SHA-256 hash in hexadecimal.
+    /// Returns the identity of a client that presents `secret`. The token's key is
+    /// [`STORED_TOKENS`] followed by the secret's SHA-256 hash in hexadecimal.
     pub(crate) fn of_secret(secret: &[u8]) -> Identity {
-        let mut key = TOKENS.to_owned();
-        for byte in digest(&SHA256, secret).as_ref() {
-            write!(key, "{byte:02x}").expect("a string takes any text");
-        }
-        Identity::Token(key.into())
+        let hash = hex::encode(digest(&SHA256, secret));
+        Identity::Token(format!("{STORED_TOKENS}{hash}").into())
     }
 }
 
@@ -71,7 +63,7 @@ impl Transaction<'_> {
             Identity::Anonymous => ANONYMOUS_USER.to_owned(),
             Identity::Token(key) => {
                 let token = self.read_key(key.clone())?.ok_or(Error::UnknownToken)?;
-                let user = String::from_utf8_lossy(&token.value).trim().to_owned();
+                let user = user_of_token(&token.value);
                 if !self.store.read().auth().users().contains_key(&user) {
                     return Err(Error::UnknownToken);
                 }

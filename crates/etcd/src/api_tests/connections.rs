@@ -144,7 +144,10 @@ async fn a_connection_beyond_the_limit_is_closed_and_the_others_are_served() {
     let mut second = TcpStream::connect(server.address).await.expect("the kernel accepts");
     let mut answer = [0; 15];
     assert_eq!(second.read(&mut answer).await.unwrap(), 0, "the second has no slot");
-    first.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("the server reads");
+    first
+        .write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .await
+        .expect("the server reads");
     first.read_exact(&mut answer).await.expect("the first is served");
     assert_eq!(&answer, b"HTTP/1.1 200 OK");
 }
@@ -154,7 +157,7 @@ async fn a_burst_of_requests_does_not_starve_other_connections() {
     const REQUESTS: u64 = 200;
     let server = Server::start().await;
     let mut stream = TcpStream::connect(server.address).await.expect("the kernel accepts");
-    let request = b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n";
+    let request = b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n";
     let all = request.repeat(REQUESTS as usize);
     stream.write_all(&all).await.expect("the server reads");
     let (mut before, mut most) = (0, 0);

@@ -1,6 +1,7 @@
 //! The API over HTTP.
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
+use jangada_listen::BrowserGuard;
 use jangada_ops::RequestError;
 
 use super::support::{Server, bytes};
@@ -26,7 +27,8 @@ async fn version_endpoint_has_etcds_fields_in_etcds_order() {
 
 #[tokio::test]
 async fn a_metrics_listener_serves_only_metrics_and_health() {
-    let settings = Settings { host_whitelist: vec!["db".to_owned()], ..Settings::default() };
+    let browsers = BrowserGuard::new(&[], &["db".to_owned()]).expect("the lists are good");
+    let settings = Settings { browsers, ..Settings::default() };
     let server = Server::of(settings, |service| service.for_metrics()).await;
     for path in ["/metrics", "/health", "/livez", "/readyz/serializable_read"] {
         assert_eq!(server.get(path).await.status, 200, "{path}");
@@ -125,8 +127,8 @@ async fn unknown_paths_and_methods_get_the_responses_of_go() {
 
 #[tokio::test]
 async fn only_whitelisted_hosts_are_served() {
-    let host_whitelist = vec!["db.example".to_owned()];
-    let server = Server::with(Settings { host_whitelist, ..Settings::default() }).await;
+    let browsers = BrowserGuard::new(&[], &["db.example".to_owned()]).expect("the lists are good");
+    let server = Server::with(Settings { browsers, ..Settings::default() }).await;
     let answer = server.http("GET", "/version", "Host: db.example:2379\r\n").await;
     assert_eq!(answer.status, 200);
     let answer = server.http("GET", "/version", "Host: evil.example\r\n").await;
@@ -138,14 +140,18 @@ async fn only_whitelisted_hosts_are_served() {
 async fn cors_headers_follow_the_allowed_origins() {
     let server = Server::start().await;
     let answer = server.http("OPTIONS", "/version", "Origin: https://a.example\r\n").await;
+    assert_eq!((answer.status, answer.header("access-control-allow-origin")), (403, None));
+    assert!(answer.body.contains("--cors"), "{}", answer.body);
+
+    let browsers =
+        BrowserGuard::new(&["https://a.example".to_owned()], &[]).expect("the lists are good");
+    let server = Server::with(Settings { browsers, ..Settings::default() }).await;
+    let answer = server.http("OPTIONS", "/version", "Origin: https://a.example\r\n").await;
     assert_eq!((answer.status, answer.body.as_str()), (200, ""));
-    assert_eq!(answer.header("access-control-allow-origin"), Some("*"));
-    let cors = vec!["https://a.example".to_owned()];
-    let server = Server::with(Settings { cors, ..Settings::default() }).await;
     let answer = server.http("GET", "/version", "Origin: https://a.example\r\n").await;
     assert_eq!(answer.header("access-control-allow-origin"), Some("https://a.example"));
     let answer = server.http("GET", "/version", "Origin: https://b.example\r\n").await;
-    assert_eq!(answer.header("access-control-allow-origin"), None);
+    assert_eq!((answer.status, answer.header("access-control-allow-origin")), (403, None));
 }
 
 #[tokio::test]

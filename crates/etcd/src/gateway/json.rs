@@ -32,6 +32,10 @@ const KNOWN: DeserializeOptions = DeserializeOptions::new();
 /// Options for requests with unknown fields, which are ignored as in etcd.
 const UNKNOWN: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 
+/// The requests in which an unknown field is an error. A misspelt `compare` would make a write
+/// unconditional, and a misspelt `value` would empty the key.
+const WRITES: [&str; 3] = ["PutRequest", "DeleteRangeRequest", "TxnRequest"];
+
 /// The descriptor of a method.
 pub(super) fn described(method: Method) -> Described {
     let row = method.description();
@@ -47,11 +51,14 @@ pub(super) fn read(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Statu
     }
     let message = match parse(kind, json, &KNOWN) {
         Ok(message) => message,
-        Err(_) => {
+        Err(strict) => {
             let message = parse(kind, json, &UNKNOWN).map_err(invalid)?;
             let names = EnumNames(Kind::Message(kind.clone()));
             let checked = names.deserialize(&mut serde_json::Deserializer::from_slice(json));
             checked.map_err(|error| Status::invalid_argument(error.to_string()))?;
+            if WRITES.contains(&kind.name()) {
+                return Err(invalid(strict));
+            }
             message
         }
     };
@@ -185,6 +192,17 @@ mod tests {
         check(json!(null), RangeRequest::default());
         for wrong in [json!({"key": "?"}), json!({"limit": "x"}), json!([]), json!({"key": 1})] {
             assert!(read(&kind, wrong.to_string().as_bytes()).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_field_of_a_write_is_rejected() {
+        for (method, json) in [
+            (Method::Put, r#"{"key": "YQ==", "Value": "Yg=="}"#),
+            (Method::Txn, r#"{"compares": [], "success": []}"#),
+        ] {
+            let refusal = read(&described(method).input(), json.as_bytes()).expect_err(json);
+            assert!(refusal.message().contains("unrecognized field name"), "{refusal}");
         }
     }
 

@@ -24,7 +24,7 @@ use crate::auth::Credentials;
 use crate::context::{Context, Remote};
 use crate::grpc;
 use crate::grpc::body::{Body, RequestBody};
-use crate::http_common::{self, HttpBody, HttpResponse};
+use crate::http_common::{HttpBody, HttpResponse};
 use crate::methods::{Flow, Method};
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use errors::{ErrorFormat, status_of};
@@ -47,11 +47,6 @@ pub(crate) async fn answer<B: MemberApi>(
     let Some(method) = method_of(request.uri().path()) else {
         return errors.not_found();
     };
-    if !http_common::origin_may_call(&request, &context.settings.cors) {
-        let description =
-            "the page is of an origin that --cors does not name; add the origin to it";
-        return http_common::text(StatusCode::FORBIDDEN, description);
-    }
     if websocket::is_upgrade_request(request.headers()) {
         return websocket::open(context, method, request);
     }

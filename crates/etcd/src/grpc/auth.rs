@@ -7,11 +7,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use jangada_kv::auth::{
-    Access, Auth, AuthCommand, PasswordHash, Permission, PermissionKind, ROOT_ROLE,
+    Access, Auth, AuthCommand, PasswordHash, Permission, PermissionKind, ROOT_ROLE, ROOT_USER,
     TOKEN_KEY_BYTES, TokenKey,
 };
-use jangada_kv::{Command, CommandResponse};
-use jangada_store::MemberApi;
+use jangada_kv::{Command, CommandResponse, TxnRequest};
+use jangada_store::{MemberApi, token_deletions};
 use tonic::Status;
 
 use super::{Received, decode, framing, header::header, kv};
@@ -30,6 +30,9 @@ const LOGIN_ATTEMPTS_MAX: usize = 8;
 /// The largest login request. Any client may queue logins, and a thousand of this size take 8 MB.
 /// Passwords have at most 72 bytes, and longer user names get no valid token.
 const LOGIN_BYTES_MAX: usize = 8 << 10;
+
+/// The most tokens that one entry deletes. It stays far below the limit for a request.
+const TOKENS_PER_ENTRY: usize = 1024;
 
 /// etcd's error for a login at a member that has only the public key for tokens.
 const NO_SIGNING: &str = "auth: token signing attempted with verify-only key";
@@ -72,8 +75,35 @@ pub(crate) async fn user_delete<B: MemberApi>(
     request: Received<pb::AuthUserDeleteRequest>,
 ) -> Result<Bytes, Status> {
     let pb::AuthUserDeleteRequest { name } = request.message;
+    delete_stored_tokens(context, credentials, &name).await?;
     let command = AuthCommand::UserDelete { name };
     change(context, credentials, Method::UserDelete, command).await
+}
+
+/// Deletes the tokens that a user has among the keys. This comes before the user's own deletion, so
+/// that a failure in between leaves no token for a later user of that name.
+async fn delete_stored_tokens<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    name: &str,
+) -> Result<(), Status> {
+    kv::barrier(context).await?;
+    context.guard.authorize(&context.api, credentials, Access::Root).await?;
+    let may_be_deleted = {
+        let store = context.api.store().read();
+        store.auth().users().contains_key(name) && !(store.auth().is_enabled() && name == ROOT_USER)
+    };
+    if !may_be_deleted {
+        return Ok(());
+    }
+
+    let name = name.to_owned();
+    let deletions = context.read_from_disk(move |store| token_deletions(store, &name)).await;
+    for deletions in deletions.map_err(ApiError::from)?.chunks(TOKENS_PER_ENTRY) {
+        let txn = TxnRequest { success: deletions.to_vec(), ..TxnRequest::default() };
+        kv::propose_for(context, credentials, Command::Txn(txn)).await?;
+    }
+    Ok(())
 }
 
 pub(crate) async fn user_change_password<B: MemberApi>(

@@ -4,6 +4,8 @@
 //! ready if it can serve, a read succeeds and its data is intact; one that fails `/readyz` should
 //! receive no requests.
 
+use std::borrow::Cow;
+
 use http::{Method, StatusCode, Uri};
 use jangada_kv::{AlarmKind, RangeRequest};
 use jangada_ops::Startup;
@@ -226,7 +228,7 @@ fn alarm_name(kind: AlarmKind) -> &'static str {
     }
 }
 
-/// A URL's query. It is not unescaped, because names of alarms and checks need no escaping.
+/// A URL's query.
 struct Query<'a>(&'a str);
 
 impl<'a> Query<'a> {
@@ -238,8 +240,8 @@ impl<'a> Query<'a> {
         self.values(name).next().is_some()
     }
 
-    fn values(&self, name: &str) -> impl Iterator<Item = &'a str> {
-        let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        pairs.filter(move |pair| pair.0 == name).map(|pair| pair.1)
+    fn values(&self, name: &str) -> impl Iterator<Item = Cow<'a, str>> {
+        let pairs = url::form_urlencoded::parse(self.0.as_bytes());
+        pairs.filter(move |(own, _)| own == name).map(|(_, value)| value)
     }
 }

@@ -5,18 +5,16 @@
 mod health;
 
 use futures_util::future::{BoxFuture, ready};
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderValue, Method, Request, Response, header};
 use http_body::Body as _;
-use jangada_listen::{ResponseMemory, Transport, host_is_allowed};
+use jangada_listen::{Client, ResponseMemory};
 use jangada_store::MemberApi;
 use serde::Serialize;
 
 use crate::context::Context;
 use crate::gateway;
 use crate::grpc::body::Body;
-use crate::http_common::{
-    HttpBody, HttpResponse, allowed_origin, method_not_allowed, not_found, text, with_type,
-};
+use crate::http_common::{HttpBody, HttpResponse, method_not_allowed, not_found, text, with_type};
 use crate::settings::Settings;
 use crate::ui;
 
@@ -27,20 +25,18 @@ pub(crate) enum Scope {
     MetricsAndHealth,
 }
 
-/// Handles one request if its host is allowed, and adds the CORS headers.
+/// Handles one request unless a foreign web page may have sent it, and adds the CORS headers.
 pub(crate) async fn answer<B: MemberApi>(
     context: &Context<B>,
     scope: Scope,
-    transport: Transport,
+    client: &Client,
     request: Request<HttpBody>,
 ) -> Response<Body> {
-    let settings = &context.settings;
-    if !host_is_allowed(&request, transport, &settings.host_whitelist) {
-        let description = "the request is for a host that --host-whitelist does not name; add the \
-                           host to it, or ask by a name that it has";
-        return text(StatusCode::MISDIRECTED_REQUEST, description).map(Body::Http);
+    let browsers = &context.settings.browsers;
+    if let Err(refusal) = browsers.check(&request, client) {
+        return text(refusal.status, &refusal.text).map(Body::Http);
     }
-    let origin = allowed_origin(&request, &settings.cors);
+    let origin = browsers.allowed_origin(&request);
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(HttpBody::empty())
     } else {
@@ -150,26 +146,4 @@ async fn exposition<B: MemberApi>(context: &Context<B>) -> HttpResponse {
         jangada_ops::prometheus::CONTENT_TYPE,
         ResponseMemory::count(&context.share, body.into()),
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn request(uri: &str, headers: &[(&str, &str)]) -> Request<()> {
-        let mut request = Request::builder().uri(uri);
-        for (name, value) in headers {
-            request = request.header(*name, *value);
-        }
-        request.body(()).expect("the request is well formed")
-    }
-
-    #[test]
-    fn an_origin_is_echoed_only_if_it_is_on_the_list() {
-        let list = ["https://a.example".to_owned()];
-        let allowed = |origin| allowed_origin(&request("/", &[("origin", origin)]), &list);
-        assert_eq!(allowed("https://a.example").expect("it is on the list"), "https://a.example");
-        assert_eq!(allowed("https://b.example"), None);
-        assert_eq!(allowed_origin(&request("/", &[]), &["*".to_owned()]).expect("all are"), "*");
-    }
 }

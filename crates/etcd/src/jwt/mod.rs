@@ -93,9 +93,9 @@ impl Jwt {
             ))
             .caused_by(error)
         })?;
-        let private = options.priv_key.map(read).transpose()?;
-        let public = options.pub_key.map(read).transpose()?;
         let family = algorithm.family();
+        let private = options.priv_key.map(|path| read(path, family)).transpose()?;
+        let public = options.pub_key.map(|path| read(path, family)).transpose()?;
         let signing = private.as_deref().map(|key| signing_key(family, key)).transpose()?;
         let verifying = match (family, &private, &public) {
             (AlgorithmFamily::Hmac, Some(secret), _) => verifying_key(family, secret)?,
@@ -199,14 +199,18 @@ fn problem(text: impl Into<String>) -> JwtError {
     JwtError { text: text.into(), source: None }
 }
 
-fn read(path: &str) -> Result<Vec<u8>, JwtError> {
+/// Reads a key in PEM, or a secret. As in etcd, every byte of a secret counts.
+fn read(path: &str, family: AlgorithmFamily) -> Result<Vec<u8>, JwtError> {
     let key = std::fs::read(Path::new(path)).map_err(|error| {
         problem(format!("the key file {path} cannot be read: {error}")).caused_by(error)
     })?;
     if key.is_empty() {
         return Err(problem(format!("the key file {path} is empty; write a key or secret to it")));
     }
-    Ok(key)
+    Ok(match family {
+        AlgorithmFamily::Hmac => key,
+        _ => jangada_text::decode_lossy(&key).into_bytes(),
+    })
 }
 
 fn signing_key(family: AlgorithmFamily, pem: &[u8]) -> Result<EncodingKey, JwtError> {

@@ -72,7 +72,7 @@ mod key_file {
         let invalid = |problem: &str| {
             format!("{} {problem}; 'age-keygen -o FILE' writes a key", path.display())
         };
-        let text = std::fs::read_to_string(path)
+        let text = jangada_text::read(path)
             .map_err(|error| invalid(&format!("cannot be read ({error})")))?;
         let file = KeyFile(text);
         match file.identities().map(IdentityFile::into_identities) {

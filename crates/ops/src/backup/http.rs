@@ -52,7 +52,7 @@ pub(super) fn client_options(prefix: &str) -> ClientOptions {
 #[derive(Debug)]
 pub(super) struct Connector {
     /// Further certificate authorities, in PEM.
-    bundle: Vec<u8>,
+    bundle: Vec<Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -68,9 +68,12 @@ fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> object_stor
 impl Connector {
     pub(super) fn from_env() -> object_store::Result<Connector> {
         let bundle = match std::env::var_os(BUNDLE) {
-            Some(path) if !path.is_empty() => std::fs::read(path).map_err(|error| {
-                object_store::Error::Generic { store: BUNDLE, source: error.into() }
-            })?,
+            Some(path) if !path.is_empty() => jangada_tls::certificates(path.as_ref())
+                .map(|found| found.iter().map(|certificate| certificate.to_vec()).collect())
+                .map_err(|error| object_store::Error::Generic {
+                    store: BUNDLE,
+                    source: error.into(),
+                })?,
             _ => Vec::new(),
         };
         Ok(Connector { bundle })
@@ -94,7 +97,8 @@ impl Connector {
             builder = builder.proxy(Proxy::all(url)?.no_proxy(NoProxy::from_string(&excluded)));
         }
 
-        let mut authorities = Certificate::from_pem_bundle(&self.bundle)?;
+        let authorities = self.bundle.iter().map(|der| Certificate::from_der(der));
+        let mut authorities: Vec<_> = authorities.collect::<Result<_, _>>()?;
         let of_proxy = text(ClientConfigKey::ProxyCaCertificate).unwrap_or_default();
         authorities.extend(Certificate::from_pem_bundle(of_proxy.as_bytes())?);
         if is_on(ClientConfigKey::NoSystemCertificates) {
@@ -106,7 +110,8 @@ impl Connector {
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let authorities = object_store::Certificate::from_pem_bundle(&self.bundle)?.into_iter();
+        let authorities = self.bundle.iter().map(|der| object_store::Certificate::from_der(der));
+        let authorities = authorities.collect::<Result<Vec<_>, _>>()?.into_iter();
         let options = authorities.fold(options.clone(), ClientOptions::with_root_certificate);
         let ordinary = ReqwestConnector::default().connect(&options)?;
         let uploads = self.upload_client(&options).map_err(invalid)?;

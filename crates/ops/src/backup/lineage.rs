@@ -25,6 +25,23 @@ use crate::overview::TestOutcome;
 /// The version of the encoding, which is JSON.
 const VERSION: u32 = 2;
 
+/// The version in the snapshots through which data of log format 2 migrates. It describes a
+/// directory of backups that the migrated cluster cannot continue, so that begins a new timeline.
+const VERSION_OF_LOG_FORMAT_2: u32 = 1;
+
+/// A lineage that this program cannot read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "the record of backups has an unknown version, or is damaged; use the release that wrote it"
+)]
+pub struct UnknownLineage;
+
+impl From<UnknownLineage> for std::io::Error {
+    fn from(error: UnknownLineage) -> std::io::Error {
+        std::io::Error::new(std::io::ErrorKind::InvalidData, error)
+    }
+}
+
 /// Where a cluster's state comes from, and what is known of its backups. It is replicated, and each
 /// full backup has a copy.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -105,14 +122,27 @@ impl Link {
 }
 
 impl Lineage {
-    /// Reads a lineage. Bytes of an unknown version, or with neither a timeline nor a parent, give
-    /// the default one.
-    #[must_use]
-    pub fn decode(bytes: &[u8]) -> Lineage {
-        match serde_json::from_slice::<Lineage>(bytes) {
-            Ok(lineage) if lineage.version == VERSION && !lineage.is_empty() => lineage,
-            _ => Lineage::default(),
+    /// Reads a lineage. No bytes, or neither a timeline nor a parent, give the default one.
+    ///
+    /// # Errors
+    /// The bytes are of an unknown version, or malformed.
+    pub fn decode(bytes: &[u8]) -> Result<Lineage, UnknownLineage> {
+        #[derive(Deserialize)]
+        struct Versioned {
+            version: u32,
         }
+        if bytes.is_empty() {
+            return Ok(Lineage::default());
+        }
+
+        // The version comes first, because another one may have other fields.
+        let Versioned { version } = serde_json::from_slice(bytes).map_err(|_| UnknownLineage)?;
+        let lineage: Lineage = match version {
+            VERSION => serde_json::from_slice(bytes).map_err(|_| UnknownLineage)?,
+            VERSION_OF_LOG_FORMAT_2 => Lineage::default(),
+            _ => return Err(UnknownLineage),
+        };
+        Ok(if lineage.is_empty() { Lineage::default() } else { lineage })
     }
 
     /// The bytes to keep; none if there is nothing to remember.

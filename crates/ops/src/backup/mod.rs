@@ -47,7 +47,7 @@ mod witness;
 pub use bucket::{Bucket, Produce};
 pub use catalog::{Catalog, Chain, Timeline};
 pub use encryption::{Cipher, ENCRYPTED_MAGIC, Key};
-pub use lineage::{Lineage, Link, RestoreTest};
+pub use lineage::{Lineage, Link, RestoreTest, UnknownLineage};
 pub use location::Location;
 pub use name::{BackupKind, BackupName, TimelineId, TimelinePosition};
 pub use plan::{Moment, RestorePlan, revision_limit};

@@ -14,7 +14,9 @@
 
 use std::fmt;
 
-use chrono::{DateTime, NaiveDateTime};
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::Offset;
 use serde::{Deserialize, Serialize};
 
 /// The basic format of ISO 8601.
@@ -131,12 +133,12 @@ impl BackupName {
             _ => return None,
         };
 
-        let taken = NaiveDateTime::parse_from_str(taken, TIME_FORMAT).ok()?;
+        let taken = Offset::UTC.to_timestamp(DateTime::strptime(TIME_FORMAT, taken).ok()?).ok()?;
         let name = BackupName {
             position,
             kind,
             revision: number(revision, "r")?,
-            taken_ms: taken.and_utc().timestamp_millis().try_into().ok()?,
+            taken_ms: taken.as_millisecond().try_into().ok()?,
             is_encrypted: text.ends_with(".age"),
             tag: u64::from_str_radix(tag.strip_prefix('t')?, 16).ok()?,
         };
@@ -216,8 +218,9 @@ impl fmt::Display for TimelineId {
 impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let BackupName { revision, tag, .. } = self;
-        let taken = i64::try_from(self.taken_ms).ok().and_then(DateTime::from_timestamp_millis);
-        let taken = taken.unwrap_or_default().format(TIME_FORMAT);
+        let taken =
+            i64::try_from(self.taken_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+        let taken = taken.unwrap_or_default().strftime(TIME_FORMAT);
         match (self.position, self.kind) {
             (None, _) => write!(f, "{taken}-r{revision}-t{tag:016x}-manual.db")?,
             (Some(position), BackupKind::Incremental { after }) => {

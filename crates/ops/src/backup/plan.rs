@@ -11,7 +11,7 @@
 
 use std::str::FromStr;
 
-use chrono::DateTime;
+use jiff::Timestamp;
 
 use super::{Backup, BackupError, BackupName, Catalog, Chain, Repository, Timeline, TimelineId};
 
@@ -106,8 +106,8 @@ impl FromStr for Moment {
         if let Ok(revision) = text.parse() {
             return Ok(Moment::Revision(revision));
         }
-        if let Ok(time) = DateTime::parse_from_rfc3339(text)
-            && let Ok(time_ms) = time.timestamp_millis().try_into()
+        if let Ok(time) = text.parse::<Timestamp>()
+            && let Ok(time_ms) = time.as_millisecond().try_into()
         {
             return Ok(Moment::Time(time_ms));
         }

@@ -315,7 +315,7 @@ impl Repository {
         if !lacks_key && !self.is_seal(seal.trim_end().as_bytes(), text) {
             return Ok(None);
         }
-        Ok(Manifest::parse(name, text))
+        Ok(Manifest::parse(name, text).transpose()?)
     }
 
     /// Fails if the directory has no trace of a `full` backup that it once had. It is then taken
@@ -420,7 +420,7 @@ impl Repository {
     }
 
     fn seals(&self, text: &str) -> impl Iterator<Item = String> {
-        self.signatures(text.to_owned()).map(|signature| hexadecimal(signature.as_ref()))
+        self.signatures(text.to_owned()).map(|signature| hex::encode(signature.as_ref()))
     }
 
     fn seal(&self, text: &str) -> String {
@@ -437,15 +437,18 @@ impl Repository {
 
 impl Manifest {
     /// `None` if `text` is malformed, or is about another backup than `name`.
-    fn parse(name: &str, text: &str) -> Option<Manifest> {
+    fn parse(name: &str, text: &str) -> Option<Result<Manifest, super::UnknownLineage>> {
         let field = |prefix| text.lines().find_map(|line| line.strip_prefix(prefix));
         let checksum = text.lines().next()?.strip_suffix(name)?.strip_suffix("  ")?;
-        Some(Manifest {
+        let bytes = field(BYTES_PREFIX)?.parse().ok()?;
+        let digest = Digest(field(DIGEST_PREFIX)?.to_owned());
+        let lineage = Lineage::decode(field(LINEAGE_PREFIX)?.as_bytes());
+        Some(lineage.map(|lineage| Manifest {
             checksum: checksum.to_owned(),
-            bytes: field(BYTES_PREFIX)?.parse().ok()?,
-            digest: Digest(field(DIGEST_PREFIX)?.to_owned()),
-            lineage: Lineage::decode(field(LINEAGE_PREFIX)?.as_bytes()),
-        })
+            bytes,
+            digest,
+            lineage,
+        }))
     }
 }
 
@@ -455,10 +458,6 @@ pub(super) fn check_checksum(name: &str, is_right: bool) -> Result<(), BackupErr
 
 fn unreadable(name: &str) -> impl Fn(io::Error) -> BackupError {
     move |error| io::Error::other(format!("cannot fetch {name}: {error}")).into()
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Which side of a copy has failed.
@@ -523,7 +522,7 @@ impl<T> Summed<T> {
     }
 
     fn checksum(self) -> String {
-        hexadecimal(self.sum.finish().as_ref())
+        hex::encode(self.sum.finish().as_ref())
     }
 }
 

@@ -368,5 +368,12 @@ fn a_timeline_that_has_lost_its_only_full_backup_does_not_give_way_to_another() 
 
 #[test]
 fn a_lineage_that_would_be_stored_as_nothing_is_read_as_nothing() {
-    assert_eq!(Lineage::decode(br#"{"version":2,"repairs":1}"#), Lineage::default());
+    assert_eq!(Lineage::decode(br#"{"version":2,"repairs":1}"#), Ok(Lineage::default()));
+}
+
+#[test]
+fn a_lineage_of_an_unknown_version_is_refused() {
+    for bytes in [&br#"{"version":3}"#[..], br#"{"version":2,"timeline":7}"#, b"{}", b"?"] {
+        assert_eq!(Lineage::decode(bytes), Err(super::UnknownLineage));
+    }
 }

@@ -38,9 +38,6 @@ pub trait FileSystem: Clone + Send + Sync + 'static {
     /// Creates a file with the Unix permissions `mode`. A crash may leave a part of it.
     fn create(&self, path: &Path, mode: u32, content: Content<'_>) -> io::Result<()>;
 
-    /// Creates a folder.
-    fn create_folder(&self, path: &Path) -> io::Result<()>;
-
     /// Creates a folder that only its owner can read, and its parents, unless they exist.
     fn create_private_folder(&self, path: &Path) -> io::Result<()>;
 
@@ -119,11 +116,6 @@ impl FileSystem for LocalFiles {
         let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
         content(&mut file)?;
         file.sync_all()?;
-        sync_parent(path)
-    }
-
-    fn create_folder(&self, path: &Path) -> io::Result<()> {
-        fs::create_dir(path)?;
         sync_parent(path)
     }
 

@@ -54,6 +54,12 @@ impl InitFile {
     pub fn progress(&self) -> Option<InitProgress> {
         serde_json::from_slice(&fs::read(self.directory.join(PROGRESS)).ok()?).ok()
     }
+
+    /// How long ago the server has last answered. It does so again and again while it runs.
+    #[must_use]
+    pub fn silence(&self) -> Option<std::time::Duration> {
+        fs::metadata(self.directory.join(PROGRESS)).ok()?.modified().ok()?.elapsed().ok()
+    }
 }
 
 impl Drop for InitFile {

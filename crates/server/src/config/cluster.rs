@@ -74,7 +74,7 @@ impl InitialCluster {
         let unusable = |problem: &dyn std::fmt::Display| {
             ConfigError::unusable("initial-cluster-file", &format!("{}: {problem}", path.display()))
         };
-        let text = std::fs::read_to_string(path).map_err(|error| unusable(&error))?;
+        let text = jangada_text::read(path).map_err(|error| unusable(&error))?;
         InitialCluster::parse(&text.replace('\n', ","), token).map_err(|error| unusable(&error))
     }
 

@@ -57,7 +57,7 @@ fn flags_configure_a_member_of_a_three_member_cluster() {
          --advertise-client-urls http://127.0.0.1:22379 \
          --initial-cluster a=http://127.0.0.1:12380,b=http://127.0.0.1:22380,\
 c=http://127.0.0.1:32380 --initial-cluster-token etcd-cluster-1 \
-         --initial-cluster-state existing --quota-backend-bytes=-1 --cors=a,b",
+         --initial-cluster-state existing --quota-backend-bytes=-1 --cors=http://a,http://b",
     )
     .expect("a good line");
     assert_eq!(config.own().expect("it is named").id.to_string(), "91bc3c398fb3c146");
@@ -65,8 +65,9 @@ c=http://127.0.0.1:32380 --initial-cluster-token etcd-cluster-1 \
     assert_eq!(config.wal_dir.to_str(), Some("w"));
     assert_eq!(config.cluster_state, ClusterState::Existing);
     assert_eq!(config.limits.quota_backend_bytes, None);
-    assert_eq!(config.cors, ["a", "b"]);
-    assert_eq!(config.host_whitelist, ["*"]);
+    let guard = jangada_listen::BrowserGuard::new(&["http://a".into(), "http://b".into()], &[]);
+    let guard = guard.expect("both are origins");
+    assert_eq!(config.browsers, guard.with_hosts(["127.0.0.1"; 2]));
 }
 
 #[test]
@@ -102,18 +103,22 @@ fn a_file_replaces_flags_and_variables_and_says_so() {
     let path = folder.path().join("etcd.yml");
     std::fs::write(&path, "name: from-file\nheartbeat-interval: 20\n").expect("a writable file");
     let path = path.to_str().expect("a UTF-8 path");
-    let variables = [("ETCD_ELECTION_TIMEOUT", "7000"), ("ETCD_WAL_DIR", "w")];
-    let line = format!("--name from-flag --data-dir d --config-file {path}");
+    let variables = [("ETCD_ELECTION_TIMEOUT", "1000"), ("ETCD_LOG_LEVEL", "debug")];
+    let line = format!("--name from-flag --config-file {path}");
     let by_flag = config_with(&line, &variables).expect("good settings");
     assert_eq!(by_flag.name, "from-file");
     assert_eq!(by_flag.heartbeat_interval, Duration::from_millis(20));
-    assert_eq!(by_flag.election_timeout, Duration::from_secs(1));
-    assert_eq!(by_flag.data_dir.to_str(), Some("from-file.etcd"));
     let actual = warnings(&by_flag);
-    for ignored in ["--name", "--data-dir", "ETCD_ELECTION_TIMEOUT", "ETCD_WAL_DIR"] {
+    for ignored in ["--name", "ETCD_ELECTION_TIMEOUT", "ETCD_LOG_LEVEL"] {
         assert!(actual.iter().any(|line| line.starts_with(&format!("{ignored} is ignored"))));
     }
-    assert_eq!(actual.len(), 4);
+    assert_eq!(actual.len(), 3);
+
+    // The file is silent about these, so it would bring back their defaults.
+    refused(&format!("{line} --data-dir d"), "--data-dir cannot be honoured");
+    let error = config_with(&line, &[("ETCD_WAL_DIR", "w")]).expect_err("the log would move");
+    assert!(error.starts_with("ETCD_WAL_DIR cannot be honoured"), "{error}");
+
     let by_variable = config_with("", &[("ETCD_CONFIG_FILE", path)]).expect("good settings");
     assert_eq!(by_variable.name, "from-file");
     assert_eq!(by_variable.warnings, []);
@@ -216,8 +221,7 @@ fn inconsistent_tls_settings_are_rejected() {
     refused("--cipher-suites TLS_FLY", "the cipher suite \"TLS_FLY\" is unknown");
     refused("--tls-min-version TLS1.1", "TLS1.1 is broken and not offered");
     refused("--tls-min-version TLS1.3 --tls-max-version TLS1.2", "is older than the oldest");
-    let plain = config(files).expect("plain text causes a warning, not an error");
-    assert!(warnings(&plain)[0].contains("carries plain text all the same"));
+    refused(files, "no listener enforces --cert-file, so clients would be served in plain text");
     let good = config(&format!("{https} {files} --trusted-ca-file ca --peer-cert-allowed-cn="))
         .expect("good");
     assert_eq!(good.warnings, []);
@@ -226,22 +230,16 @@ fn inconsistent_tls_settings_are_rejected() {
 }
 
 #[test]
-fn settings_that_check_no_certificate_get_a_warning() {
+fn settings_that_check_no_certificate_are_refused_for_clients_and_get_a_warning_for_peers() {
     let https = "--listen-client-urls https://127.0.0.1:1 --advertise-client-urls https://a:1";
     let clients = "--client-cert-auth --trusted-ca-file ca";
     let peers = "--peer-auto-tls --peer-trusted-ca-file ca --peer-cert-allowed-cn a";
-    for (line, named) in [
-        (format!("{https} --auto-tls {clients}"), "of --client-cert-auth, --trusted-ca-file;"),
-        (clients.to_owned(), "of --client-cert-auth, --trusted-ca-file;"),
-        (peers.to_owned(), "of --peer-trusted-ca-file, --peer-cert-allowed-cn;"),
-    ] {
-        let actual = warnings(&config(&line).expect("etcd accepts it"));
-        assert_eq!(actual.len(), 1, "{actual:?}");
-        assert!(
-            actual[0].starts_with("NO CERTIFICATE CHECK") && actual[0].contains(named),
-            "{actual:?}"
-        );
+    for line in [&format!("{https} --auto-tls {clients}"), clients] {
+        refused(line, "no listener enforces --client-cert-auth, --trusted-ca-file,");
     }
+    let actual = warnings(&config(peers).expect("peers switch to TLS one at a time"));
+    assert_eq!(actual.len(), 1, "{actual:?}");
+    assert!(actual[0].starts_with("NO CERTIFICATE CHECK"), "{actual:?}");
     assert_eq!(config(&format!("{https} --auto-tls")).expect("a good line").warnings, []);
 }
 

@@ -19,6 +19,8 @@ pub(super) struct Environment {
     /// Unknown variables, each with the most similar known one. They only warn, because Kubernetes
     /// sets some for a service named `etcd`.
     pub unknown: Vec<(String, Option<String>)>,
+    /// The settings whose variables have the prefix that only clients read.
+    pub misnamed: Vec<&'static str>,
 }
 
 /// Sorts the variables into known and unknown ones. An empty variable counts as unset.
@@ -27,6 +29,9 @@ pub(super) fn parse(variables: impl IntoIterator<Item = (String, String)>) -> En
         table::all().map(|setting| (variable_of(setting.name), setting.name)).collect();
     let mut environment = Environment::default();
     for (variable, value) in variables {
+        if let Some(rest) = variable.strip_prefix("JANGADA_").filter(|_| !value.is_empty()) {
+            environment.misnamed.extend(known.get(&format!("{PREFIX}{rest}")));
+        }
         if !variable.starts_with(PREFIX) || value.is_empty() {
             continue;
         }

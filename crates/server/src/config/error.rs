@@ -66,6 +66,21 @@ pub enum ConfigError {
         /// The flag that shadows it.
         flag: &'static str,
     },
+    /// A flag or a variable that the configuration file would silently undo.
+    #[error(
+        "{} cannot be honoured, because the configuration file {} replaces flags and environment; \
+         set '{name}' in that file instead",
+        .r#source.label(.name),
+        .path.display()
+    )]
+    ReplacedByFile {
+        /// The setting.
+        name: &'static str,
+        /// Where it was set.
+        r#source: Source,
+        /// The configuration file.
+        path: PathBuf,
+    },
     /// A setting's current and older names have different values.
     #[error("cannot set both --{name} and --{older} to different values; remove --{older}")]
     TwoValues {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde_json::Value as Node;
+use serde_saphyr::DuplicateKeyPolicy;
 
 use super::error::ConfigError;
 use super::setting::Kind;
@@ -21,21 +22,40 @@ pub(super) fn read(path: &Path) -> Result<BTreeMap<&'static str, Value>, ConfigE
     if length > FILE_BYTES_MAX {
         return Err(malformed(path, format!("it has {length} bytes, more than {FILE_BYTES_MAX}")));
     }
-    parse(path, &std::fs::read_to_string(path).map_err(unreadable)?)
+    parse(path, &jangada_text::read(path).map_err(unreadable)?)
 }
 
 fn malformed(path: &Path, problem: String) -> ConfigError {
     ConfigError::FileMalformed { path: path.to_owned(), problem }
 }
 
+/// As in etcd, the last of two equal keys counts, because scripts append settings to a file. But a
+/// second section must not undo a protection without a word.
 fn parse(path: &Path, text: &str) -> Result<BTreeMap<&'static str, Value>, ConfigError> {
-    let root: Node = if text.trim().is_empty() {
-        Node::Null
-    } else {
-        // A snippet would show the lines around the mistake, which may hold a password.
-        serde_saphyr::from_str(text)
-            .map_err(|error| malformed(path, error.without_snippet().to_string()))?
-    };
+    let settings = parse_with(path, text, DuplicateKeyPolicy::LastWins)?;
+    let mut first = parse_with(path, text, DuplicateKeyPolicy::FirstWins).unwrap_or_default();
+    first.retain(|name, _| table::is_protection(name) && !settings.contains_key(name));
+    match first.keys().next() {
+        Some(name) => Err(malformed(path, format!("a repeated key drops '{name}'; merge the two"))),
+        None => Ok(settings),
+    }
+}
+
+fn parse_with(
+    path: &Path,
+    text: &str,
+    duplicate_keys: DuplicateKeyPolicy,
+) -> Result<BTreeMap<&'static str, Value>, ConfigError> {
+    let options = serde_saphyr::options! { duplicate_keys: duplicate_keys };
+    // A snippet would show the lines around the mistake, which may hold a password.
+    let mut documents: Vec<Node> = serde_saphyr::from_multiple_with_options(text, options)
+        .map_err(|error| malformed(path, error.without_snippet().to_string()))?;
+    if documents.len() > 1 {
+        let problem = "it has settings after a line '---'; remove that line";
+        return Err(malformed(path, problem.to_owned()));
+    }
+
+    let root = documents.pop().unwrap_or_default();
     let mut settings = BTreeMap::new();
     match root {
         Node::Null => {}
@@ -132,16 +152,26 @@ fn read_key(
 
 /// The value as a flag's text, or `None` if it is empty. The error says what was expected.
 fn text_of(kind: Kind, node: &Node) -> Result<Option<String>, String> {
+    let is_text = matches!(kind, Kind::Text | Kind::Path | Kind::Secret);
     match node {
         Node::Null => Ok(None),
         Node::String(text) if text.is_empty() => Ok(None),
         Node::String(text) => Ok(Some(text.clone())),
         // YAML reads the word `off` as a boolean.
         Node::Bool(false) if matches!(kind, Kind::Choice(["off", ..])) => Ok(Some("off".into())),
+        // YAML has turned `no` into `false`, and `007` or `1e3` into a fraction.
+        Node::Bool(_) | Node::Number(_) if is_text && !node.is_i64() && !node.is_u64() => {
+            Err("text; put the value in quotes, or YAML reads it as a number or a boolean"
+                .to_owned())
+        }
         Node::Bool(flag) => Ok(Some(flag.to_string())),
-        // etcd's configuration file has durations as integer nanoseconds.
-        Node::Number(number) if kind == Kind::Duration => Ok(Some(format!("{number}ns"))),
-        Node::Number(number) => Ok(Some(number.to_string())),
+        Node::Number(number) => {
+            // Templates print large numbers with an exponent. Rust prints every digit.
+            let digits = number.as_f64().filter(|_| number.is_f64());
+            let digits = digits.map_or_else(|| number.to_string(), |float| float.to_string());
+            // etcd's configuration file has durations as integer nanoseconds.
+            Ok(Some(if kind == Kind::Duration { digits + "ns" } else { digits }))
+        }
         Node::Array(items) => {
             let texts: Option<Vec<&str>> = items.iter().map(Node::as_str).collect();
             match (kind, texts) {
@@ -175,6 +205,20 @@ mod tests {
         assert!(!yaml.contains_key("wal-dir"));
         assert!(parse_text("").expect("an empty file").is_empty());
         assert!(parse_text("# only a comment\n").expect("an empty file").is_empty());
+    }
+
+    #[test]
+    fn files_of_scripts_and_templates_are_read_as_etcd_reads_them() {
+        let clean = parse_text("name: b\nquota-backend-bytes: 8589934592").expect("good YAML");
+        let text = "---\nname: a\nquota-backend-bytes: 8.589934592e+09\nname: b\n---\n";
+        assert_eq!(parse_text(text), Ok(clean));
+    }
+
+    #[test]
+    fn a_repeated_section_drops_no_protection() {
+        let first = "client-transport-security:\n  client-cert-auth: true\n";
+        let error = parse_text(&format!("{first}client-transport-security:\n  cert-file: a"));
+        assert!(error.expect_err("it is lost").contains("drops 'client-cert-auth'"));
     }
 
     #[test]
@@ -247,7 +291,10 @@ mod tests {
         check("peer-transport-security: {cert-fle: a}", "'peer-transport-security.cert-fle'");
         check("- a\n- b", "not a YAML or JSON map");
         check("name: [a", "not a YAML or JSON map");
-        check("name: a\nname: b", "not a YAML or JSON map");
+        check("name: a\n---\nname: b", "after a line '---'");
+        for name in ["007", "no", "123e4"] {
+            check(&format!("name: {name}"), "put the value in quotes");
+        }
         check("heartbeat-interval: fast", "it takes a whole number");
         check("name: [a, b]", "it takes one value, not a list");
         check("election-timeout: {a: 1}", "it takes one value, not a map");

@@ -224,8 +224,8 @@ fn format_line(format: LogFormat, level: &str, caller: &str, fields: &Fields) ->
             }
         }
     }
-    line.push('\n');
-    line
+    // A line may quote what a client has chosen, and an operator reads it on a terminal.
+    jangada_text::escape_controls(line.as_bytes()) + "\n"
 }
 
 fn level_name(metadata: &Metadata<'_>) -> &'static str {

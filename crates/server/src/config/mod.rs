@@ -46,6 +46,7 @@ use std::time::Duration;
 use jangada_etcd::Jwt;
 use jangada_etcd::settings::{AuthSettings, TokenSettings, UiMode};
 use jangada_kv::MEMORY_BUDGET_MIN;
+use jangada_listen::{BadBrowserSetting, BrowserGuard};
 use jangada_ops::audit::AuditSettings;
 use jangada_ops::backup::{BackupSettings, Location};
 use jangada_ops::traces::TraceSettings;
@@ -215,10 +216,8 @@ pub struct Config {
     pub holds_cluster_version: bool,
     /// Limits for clients.
     pub limits: Limits,
-    /// The allowed CORS origins; `*` for all.
-    pub cors: Vec<String>,
-    /// The allowed `Host` headers; `*` for all.
-    pub host_whitelist: Vec<String>,
+    /// Which web pages may send requests.
+    pub browsers: BrowserGuard,
     /// Tokens and passwords.
     pub auth: AuthSettings,
     /// TLS settings.
@@ -296,6 +295,13 @@ impl Config {
             settings.urls("listen-consul-urls"),
         ]));
         let joining = Joining::from_settings(settings, &tls)?;
+        let own_urls = advertise_client_urls.iter().chain(&advertise_peer_urls);
+        let browsers = BrowserGuard::new(settings.list("cors"), settings.list("host-whitelist"))
+            .map_err(|error| match error {
+                BadBrowserSetting::Origin(_) => ConfigError::unusable("cors", &error),
+                BadBrowserSetting::Host(_) => ConfigError::unusable("host-whitelist", &error),
+            })?
+            .with_hosts(own_urls.map(Url::host));
         Ok(Config {
             data_dir,
             wal_dir,
@@ -328,8 +334,7 @@ impl Config {
                 .expect("the table checks the range"),
             holds_cluster_version: settings.flag("hold-cluster-version"),
             limits,
-            cors: settings.list("cors").to_vec(),
-            host_whitelist: settings.list("host-whitelist").to_vec(),
+            browsers,
             auth: auth(settings)?,
             memory_limit: memory_size(settings, "memory-limit", MEMORY_LIMIT_MIN)?
                 .or_else(jangada_listen::memory_limit),

@@ -65,6 +65,14 @@ pub struct Setting {
 }
 
 impl Setting {
+    /// Whether `value` must be hidden from anybody but the operator. A discovery URL ends in a
+    /// token, and any URL can have a password before an `@`.
+    #[must_use]
+    pub fn may_reveal_secret(&self, value: &str) -> bool {
+        let is_token = ["initial-cluster-token", "discovery"].contains(&self.name);
+        self.kind == Kind::Secret || is_token || value.contains('@')
+    }
+
     #[must_use]
     pub(crate) const fn supported(
         name: &'static str,

@@ -16,7 +16,7 @@ use super::error::ConfigError;
 use super::file;
 use super::setting::{Kind, Setting, State};
 use super::source::Source;
-use super::table;
+use super::table::{self, is_protection};
 use super::value::Value;
 use super::warning::Warning;
 
@@ -41,6 +41,11 @@ impl Settings {
         match config_file(&arguments, &environment) {
             Some(path) => settings.take_file(&path, &arguments, &environment)?,
             None => settings.take_flags_and_environment(&arguments, &environment)?,
+        }
+        if let Some(name) = environment.misnamed.into_iter().find(|name| is_protection(name)) {
+            let variable = environment::variable_of(name);
+            let problem = format!("the server reads no variable JANGADA_*; set {variable} instead");
+            return Err(ConfigError::unusable(name, &problem));
         }
         for (variable, nearest) in environment.unknown {
             settings.warnings.push(Warning::UnknownVariable { variable, nearest });
@@ -69,13 +74,34 @@ impl Settings {
         for (name, value) in file::read(path)? {
             self.values.insert(name, (value, Source::File));
         }
-        let flags = arguments.flags.keys().map(|name| (*name, Source::Flag));
-        let variables = environment.settings.keys().map(|name| (*name, Source::Environment));
-        let is_replaced = |(name, _): &(&str, Source)| !["config-file", KEPT].contains(name);
-        for (name, source) in flags.chain(variables).filter(is_replaced) {
+        let flags = arguments.flags.iter().map(|(name, text)| (*name, text, Source::Flag));
+        let variables = environment.settings.iter();
+        let variables = variables.map(|(name, text)| (*name, text, Source::Environment));
+        for (name, text, source) in flags.chain(variables) {
+            if ["config-file", KEPT].contains(&name) {
+                continue;
+            }
+            if !self.may_be_replaced(name, text) {
+                return Err(ConfigError::ReplacedByFile { name, source, path: path.to_owned() });
+            }
             self.warnings.push(Warning::ReplacedByFile { name, source, path: path.to_owned() });
         }
         Ok(())
+    }
+
+    /// Whether the file that was read may overrule a flag or a variable with this `text`.
+    ///
+    /// A package sets variables such as the data directory, and a file that names another one is
+    /// meant to win. A file that is silent has not chosen the default, and a protection must not
+    /// depend on which of two values wins.
+    fn may_be_replaced(&self, name: &str, text: &str) -> bool {
+        let setting = table::find(name).expect("the readers return names of the table alone");
+        let in_file = self.values.get(name).map(|(value, _)| value.clone());
+        let is_same = Value::parse(setting.kind, text)
+            .is_ok_and(|value| value == in_file.clone().unwrap_or_else(|| default_of(setting)));
+        let changes_no_result =
+            matches!(setting.state, State::Ignored(_)) || name.starts_with("log-");
+        is_same || changes_no_result || in_file.is_some() && !is_protection(name)
     }
 
     fn take_flags_and_environment(
@@ -95,8 +121,18 @@ impl Settings {
     /// Parses and stores one value. As in etcd, a flag that differs from its variable is an error.
     fn take(&mut self, name: &'static str, text: &str, source: Source) -> Result<(), ConfigError> {
         let setting = table::find(name).expect("the readers return names of the table alone");
-        let value = Value::parse(setting.kind, text).map_err(|expected| {
-            let value = if setting.kind == Kind::Secret { "***" } else { text }.to_owned();
+        // Dropping it could name another directory than the one that has the data.
+        let parsed = if text.ends_with('\r') {
+            Err("no carriage return at its end; save its file with Unix line ends".to_owned())
+        } else if text.is_empty() && name == "root-password-file" {
+            // For etcd's own flags, an empty value must mean that they are not set.
+            Err("a path; an empty one would leave authentication off".to_owned())
+        } else {
+            Value::parse(setting.kind, text)
+        };
+        let value = parsed.map_err(|expected| {
+            let value = if setting.kind == Kind::Secret { "***" } else { text };
+            let value = value.trim_end_matches('\r').to_owned();
             ConfigError::InvalidValue { name, source, value, expected }
         })?;
         if let Some((other, Source::Environment)) = self.values.get(name)

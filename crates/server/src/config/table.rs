@@ -534,14 +534,15 @@ const SECURITY: &[Setting] = &[
     Setting::supported(
         "cors",
         List,
-        "*",
-        "origins of web pages that may call the API; * allows all",
+        "",
+        "origins of other web pages that may call the API; * allows all",
     ),
     Setting::supported(
         "host-whitelist",
         List,
-        "*",
-        "host names that HTTP requests without TLS may use; * allows all",
+        "",
+        "host names that HTTP requests without TLS may use, besides IP addresses and the names of \
+         this machine; if empty, only browsers and loopback ports are checked; * allows all",
     ),
     Setting::supported(
         "auth-token",
@@ -954,17 +955,34 @@ pub fn find(name: &str) -> Option<&'static Setting> {
     all().find(|setting| setting.name == name)
 }
 
-/// A command line with `***` for the values of secret settings.
+/// A command line with `***` for the values that [may be secret](Setting::may_reveal_secret).
 pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
-    let is_secret =
-        |flag: &str| find(flag.trim_start_matches('-')).is_some_and(|s| s.kind == Secret);
-    let mut follows_secret = false;
-    let redacted = words.map(|word| match word.split_once('=') {
-        _ if std::mem::replace(&mut follows_secret, is_secret(&word)) => "***".to_owned(),
-        Some((flag, _)) if is_secret(flag) => format!("{flag}=***"),
-        _ => word,
+    let setting_of =
+        |flag: &str| find(flag.trim_start_matches('-')).filter(|_| flag.starts_with('-'));
+    let mut awaits_value: Option<&Setting> = None;
+    let redacted = words.map(|word| {
+        if let Some(setting) = awaits_value.take() {
+            return if setting.may_reveal_secret(&word) { "***".to_owned() } else { word };
+        }
+        match word.split_once('=') {
+            Some((flag, value))
+                if setting_of(flag).is_some_and(|own| own.may_reveal_secret(value)) =>
+            {
+                return format!("{flag}=***");
+            }
+            Some(_) => {}
+            None => awaits_value = setting_of(&word).filter(|setting| setting.kind != Bool),
+        }
+        word
     });
     redacted.collect()
+}
+
+/// Whether a setting guards the data against strangers or against a loss.
+pub(super) fn is_protection(name: &str) -> bool {
+    let titles = ["Security", "Backups", "Audit log"];
+    let groups = GROUPS.iter().filter(|group| titles.contains(&group.title));
+    groups.flat_map(|group| group.settings).any(|setting| setting.name == name)
 }
 
 /// Flags that print something and exit.
@@ -990,6 +1008,9 @@ mod tests {
         let line = "--discovery-token=a --name b -discovery-password c=d --debug";
         let redacted = without_secrets(line.split(' ').map(str::to_owned)).join(" ");
         assert_eq!(redacted, "--discovery-token=*** --name b -discovery-password *** --debug");
+        let line = "--auto-tls --initial-cluster-token t --discovery-endpoints=http://u:p@a";
+        let redacted = without_secrets(line.split(' ').map(str::to_owned)).join(" ");
+        assert_eq!(redacted, "--auto-tls --initial-cluster-token *** --discovery-endpoints=***");
     }
 
     #[test]

@@ -60,6 +60,8 @@ struct Names {
     common_names: Option<&'static str>,
     host_names: &'static str,
     listen: &'static [&'static str],
+    /// Whether a demand that no listener enforces is only worth a warning.
+    may_be_unenforced: bool,
 }
 
 const CLIENT: Names = Names {
@@ -79,6 +81,7 @@ const CLIENT: Names = Names {
         "listen-metrics-urls",
         "listen-consul-urls",
     ],
+    may_be_unenforced: false,
 };
 
 const PEER: Names = Names {
@@ -93,6 +96,7 @@ const PEER: Names = Names {
     common_names: Some("peer-cert-allowed-cn"),
     host_names: "peer-cert-allowed-hostname",
     listen: &["listen-peer-urls"],
+    may_be_unenforced: true,
 };
 
 impl Tls {
@@ -181,17 +185,57 @@ fn side(
             names.trusted
         )));
     }
-    // etcd ignores these settings here. Rejecting or enforcing them would stop a cluster that works
-    // under etcd.
-    if found.own.is_none() && asks {
-        let asking =
-            [(found.client_cert_auth, names.auth), (found.trusted.is_some(), names.trusted)];
-        let set = asking.into_iter().chain(filters).filter(|(is_set, _)| *is_set);
-        let (names, files) = (set.map(|(_, name)| name).collect(), names.certificate);
-        warnings.push(Warning::CertificatesUnchecked { names, files });
-    }
     check_urls(settings, names, &found, warnings)?;
+    check_enforcement(settings, names, &found, warnings)?;
     Ok(found)
+}
+
+/// Fails if the settings demand security that no listener enforces.
+///
+/// Peers get a warning instead. They switch to TLS one at a time, so each has its files for a while
+/// before it has an `https` URL.
+fn check_enforcement(
+    settings: &Settings,
+    names: &Names,
+    found: &TlsSide,
+    warnings: &mut Vec<Warning>,
+) -> Result<(), ConfigError> {
+    let mut urls = names.listen.iter().flat_map(|name| settings.urls(name));
+    let has_https = urls.any(|url| url.scheme() == Scheme::Https);
+    let set = |flags: &[&'static str]| {
+        Vec::from_iter(flags.iter().copied().filter(|name| settings.is_changed(name)))
+    };
+
+    // The filters need one of these two.
+    let asking = set(&[names.auth, names.trusted]);
+    let checks_nothing = found.own.is_none() && !asking.is_empty();
+    if names.may_be_unenforced {
+        let files = names.certificate;
+        warnings.extend(
+            checks_nothing.then_some(Warning::CertificatesUnchecked { names: asking, files }),
+        );
+        return Ok(());
+    }
+
+    let (unenforced, remedy) = match (checks_nothing, has_https) {
+        (true, _) => (
+            asking,
+            "clients would be served without a certificate; set --cert-file and --key-file instead \
+             of any --auto-tls, and use https://",
+        ),
+        (false, false) => (
+            set(&[names.auth, names.trusted, names.certificate, names.auto]),
+            "clients would be served in plain text; write https:// in --listen-client-urls",
+        ),
+        (false, true) => return Ok(()),
+    };
+    if unenforced.is_empty() {
+        return Ok(());
+    }
+    Err(invalid(format!(
+        "no listener enforces --{}, so {remedy}; or remove what has no effect",
+        unenforced.join(", --")
+    )))
 }
 
 /// Checks that the schemes of the listen URLs match the configured files.

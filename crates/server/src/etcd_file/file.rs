@@ -84,6 +84,12 @@ impl From<MalformedEntry> for SnapshotFileError {
     }
 }
 
+impl From<jangada_ops::backup::UnknownLineage> for SnapshotFileError {
+    fn from(error: jangada_ops::backup::UnknownLineage) -> SnapshotFileError {
+        SnapshotFileError::Entry { bucket: "meta", problem: error.to_string() }
+    }
+}
+
 /// How to treat a file's checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Check {

@@ -42,7 +42,7 @@ pub fn import_rows(
                 META if key == CONSISTENT_INDEX => {
                     metadata.applied = value.try_into().map_or(0, u64::from_be_bytes);
                 }
-                META if key == LINEAGE => lineage = Lineage::decode(value),
+                META if key == LINEAGE => lineage = Lineage::decode(value)?,
                 LEASE => metadata.leases.push(lease(key, value)?),
                 AUTH => auth.setting(key, value)?,
                 ROLES => auth.role(value)?,

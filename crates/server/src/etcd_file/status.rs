@@ -108,7 +108,7 @@ fn walk(file: &SnapshotFile) -> Result<SnapshotStatus, SnapshotFileError> {
                     CONSISTENT_INDEX => {
                         status.index = value.try_into().map_or(0, u64::from_be_bytes)
                     }
-                    LINEAGE => status.lineage = Lineage::decode(value),
+                    LINEAGE => status.lineage = Lineage::decode(value)?,
                     _ => {}
                 }
                 if in_keys {

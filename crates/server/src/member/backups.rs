@@ -47,7 +47,10 @@ pub(super) fn witness(config: &Config) -> Result<BackupWitness, ConfigError> {
 pub(super) async fn begin_timeline(api: KvMember) {
     loop {
         let expected = api.store().read().lineage();
-        let known = Lineage::decode(&expected);
+        let known = match Lineage::decode(&expected) {
+            Ok(known) => known,
+            Err(error) => return tracing::error!(%error, "cannot begin a backup timeline"),
+        };
         if known.timeline.is_some() {
             return;
         }

@@ -60,7 +60,7 @@ impl ConsulFront {
             check_networks,
             own_address: own_address(config),
             own_urls: own_urls(config),
-            host_whitelist: config.host_whitelist.clone(),
+            browsers: config.browsers.clone(),
             cache_bytes: defaults.cache_bytes.min((limits.memory_bytes / CACHE_DIVISOR) as u64),
             stop_timeout: STOP_TIMEOUT,
             ..defaults

@@ -130,6 +130,7 @@ fn with_commands(error: &NodeError) -> String {
 pub fn run(config: Config) -> Result<(), RunError> {
     std::panic::set_hook(Box::new(|panic| broken(panic)));
     security::check_authorities(&config)?;
+    security::check_peer_certificates(&config)?;
     let audit_log = config.audit.clone().map(|settings| AuditLog::open(settings, &config.name));
     let audit_log = audit_log.transpose().map_err(ConfigError::AuditLog)?;
     let tracer = config.traces.as_ref().map(Tracer::start).transpose();
@@ -159,7 +160,7 @@ fn run_member(process: &Process, phase: &Phase) -> Result<(), RunError> {
     let backups =
         config.backup.as_ref().map(|backup| backups::open(&config, "backup-url", &backup.location));
     let backups = backups.transpose()?;
-    let root_password = config.root_password_file.as_deref().map(root_user::read_password);
+    let root_password = config.root_password_file.as_deref().map(root_user::read_password_file);
     let root_password = root_password.transpose()?;
     let mut arranged = None;
     if joins && !has_log {
@@ -510,8 +511,7 @@ fn settings(config: &Config) -> Settings {
         keepalive_interval: limits.keepalive_interval.unwrap_or(NEVER),
         keepalive_timeout: limits.keepalive_timeout,
         keepalive_interval_min: limits.keepalive_interval_min,
-        cors: config.cors.clone(),
-        host_whitelist: config.host_whitelist.clone(),
+        browsers: config.browsers.clone(),
         auth: config.auth.clone(),
         stop_timeout: STOP_TIMEOUT,
         strict_reconfig: config.strict_reconfig,

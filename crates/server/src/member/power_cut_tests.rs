@@ -49,10 +49,6 @@ impl FileSystem for PowerCut {
         LocalFiles.create(path, mode, &|out| self.step().and_then(|()| content(out)))
     }
 
-    fn create_folder(&self, path: &Path) -> io::Result<()> {
-        self.step().and_then(|()| LocalFiles.create_folder(path))
-    }
-
     fn create_private_folder(&self, path: &Path) -> io::Result<()> {
         self.step().and_then(|()| LocalFiles.create_private_folder(path))
     }

@@ -17,24 +17,52 @@ use prost::Message;
 
 use crate::config::ConfigError;
 
+const FLAG: &str = "root-password-file";
+
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Reads the password, without the line break that editors add.
-pub(super) fn read_password(path: &Path) -> Result<String, ConfigError> {
-    let problem = match std::fs::read_to_string(path) {
+/// Reads the file. Its text is judged only when it is used, so that a cluster whose authentication
+/// is on already still restarts.
+pub(super) fn read_password_file(path: &Path) -> Result<String, ConfigError> {
+    let problem = match jangada_text::read(path) {
         Ok(text) if text.trim().is_empty() => "is empty".to_owned(),
-        Ok(text) => return Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
+        Ok(text) => return Ok(text),
         Err(error) => format!("cannot be read ({error})"),
     };
-    Err(ConfigError::unusable("root-password-file", &format!("{} {problem}", path.display())))
+    Err(ConfigError::unusable(FLAG, &format!("{} {problem}", path.display())))
 }
 
 /// Returns once authentication is on. A learner does not wait, because it can change nothing.
+///
+/// Fails if the password would be set, and `file_text` does not say clearly what it is. A corrected
+/// file would have no effect afterwards, so root would be locked out.
 pub(super) async fn enable_authentication(
     api: &KvMember,
     service: &ApiService<KvMember>,
-    password: &str,
-) {
+    file_text: &str,
+) -> Result<(), ConfigError> {
+    let is_due = || !api.store().read().auth().is_enabled() && !api.status().is_learner;
+    if is_due() {
+        tracing::info!("clients wait until authentication is on");
+    }
+    let mut logged = None;
+    while is_due() {
+        if api.read_barrier().await.is_ok() && is_due() {
+            let password = jangada_text::password(file_text);
+            let password = password.map_err(|problem| ConfigError::unusable(FLAG, &problem))?;
+            let error = enable(service, password).await.err();
+            if error.is_some() && error != logged && is_due() {
+                tracing::warn!(error, "cannot enable authentication yet");
+                logged = error;
+            }
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    Ok(())
+}
+
+/// Makes an operator's calls. The error is the text of the first one that has failed.
+async fn enable(service: &ApiService<KvMember>, password: &str) -> Result<(), String> {
     let (name, password) = (|| "root".to_owned(), || password.to_owned());
     let add = pb::AuthUserAddRequest { name: name(), password: password(), ..Default::default() };
     let change = pb::AuthUserChangePasswordRequest {
@@ -44,28 +72,13 @@ pub(super) async fn enable_authentication(
     };
     let grant = pb::AuthUserGrantRoleRequest { user: name(), role: name() };
     let call = async |method, request: Vec<u8>| {
-        service.answer_message(method, &Default::default(), request.into()).await
+        let answered = service.answer_message(method, &Default::default(), request.into()).await;
+        answered.map(drop).map_err(|status| status.message().to_owned())
     };
-    let is_due = || !api.store().read().auth().is_enabled() && !api.status().is_learner;
-    if is_due() {
-        tracing::info!("clients wait until authentication is on");
+
+    if call(Method::UserAdd, add.encode_to_vec()).await.is_err() {
+        call(Method::UserChangePassword, change.encode_to_vec()).await?;
     }
-    let mut logged = None;
-    while is_due() {
-        if api.read_barrier().await.is_ok() && is_due() {
-            let enabled = async {
-                if call(Method::UserAdd, add.encode_to_vec()).await.is_err() {
-                    call(Method::UserChangePassword, change.encode_to_vec()).await?;
-                }
-                call(Method::UserGrantRole, grant.encode_to_vec()).await?;
-                call(Method::AuthEnable, Vec::new()).await
-            };
-            let error = enabled.await.err().map(|status| status.message().to_owned());
-            if error.is_some() && error != logged && is_due() {
-                tracing::warn!(error, "cannot enable authentication yet");
-                logged = error;
-            }
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
-    }
+    call(Method::UserGrantRole, grant.encode_to_vec()).await?;
+    call(Method::AuthEnable, Vec::new()).await
 }

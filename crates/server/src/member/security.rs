@@ -1,6 +1,5 @@
 //! TLS for a running member's listeners and its peer transport.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -10,7 +9,7 @@ use jangada_tls::{
     TlsError, Trust, self_signed,
 };
 
-use crate::config::{Config, ConfigError, Scheme, TlsSide, Url};
+use crate::config::{ClusterState, Config, ConfigError, Scheme, TlsSide, Url};
 
 /// The folder for self-signed certificates in the data directory, as in etcd.
 const FIXTURES: &str = "fixtures";
@@ -140,10 +139,11 @@ pub(super) fn check_authorities(config: &Config) -> Result<(), ConfigError> {
     let is_secured = config.listen_peer_urls.iter().any(|url| url.scheme() == Scheme::Https);
     let names_any = !peers.common_names.is_empty() || !peers.host_names.is_empty();
     let authorities = |side: &TlsSide| {
-        let text = side.trusted.as_ref().and_then(|path| std::fs::read_to_string(path).ok());
-        text.map(|text| certificates(&text)).unwrap_or_default()
+        let trusted = side.trusted.as_deref().map(jangada_tls::certificates);
+        trusted.and_then(Result::ok).unwrap_or_default()
     };
-    if !is_secured || names_any || authorities(clients).is_disjoint(&authorities(peers)) {
+    let (of_clients, of_peers) = (authorities(clients), authorities(peers));
+    if !is_secured || names_any || !of_clients.iter().any(|own| of_peers.contains(own)) {
         return Ok(());
     }
 
@@ -155,11 +155,26 @@ pub(super) fn check_authorities(config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// The certificates in a PEM file, without the text between them and without line breaks.
-fn certificates(pem: &str) -> BTreeSet<String> {
-    let begun = pem.split("-----BEGIN CERTIFICATE-----").skip(1);
-    let bodies = begun.filter_map(|rest| rest.split_once("-----END CERTIFICATE-----"));
-    bodies.map(|(body, _)| body.split_whitespace().collect()).collect()
+/// Fails if the other members would refuse this one's certificates for their form. The member would
+/// otherwise run, and never find a leader. One that names no other member only warns.
+pub(super) fn check_peer_certificates(config: &Config) -> Result<(), ConfigError> {
+    let side = &config.tls.peer;
+    if !config.listen_peer_urls.iter().any(|url| url.scheme() == Scheme::Https) {
+        return Ok(());
+    }
+
+    // Without authorities, members ask no dialler for its certificate.
+    let dialling = side.dialling.iter().filter(|_| side.trusted.is_some());
+    let check = |pair: &KeyPair| pair.check_form(side.trusted.as_deref(), &Default::default());
+    let Err(error) = side.own.iter().chain(dialling).try_for_each(check) else { return Ok(()) };
+    let has_peers = config.initial.members.len() > 1
+        || config.cluster_state != ClusterState::New
+        || config.discovery.is_some();
+    if has_peers {
+        return Err(ConfigError::Tls(error));
+    }
+    tracing::warn!(%error, "no other member can join this one");
+    Ok(())
 }
 
 pub(super) fn of_peers(config: &Config) -> Result<Arc<dyn Security>, ConfigError> {

@@ -57,7 +57,7 @@ pub(super) struct ServeResources {
     pub(super) directory: DataDirectory,
     /// Where scheduled backups go.
     pub(super) backups: Option<Repository>,
-    /// The password of root, if this member enables authentication.
+    /// The text of the file with the password of root, if this member enables authentication.
     pub(super) root_password: Option<String>,
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn serve(
         background.extend(reconciler.map(spawn_local));
         // This comes first, so that a new cluster has it before a second member serves.
         if let Some(password) = &root_password {
-            root_user::enable_authentication(&api, &service, password).await;
+            root_user::enable_authentication(&api, &service, password).await?;
         }
         if let Some(joiner) = &joiner {
             wait_until_shared(&api, joiner).await;

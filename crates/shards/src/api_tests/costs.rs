@@ -63,7 +63,12 @@ impl Subject for Port {
             shutdown: ShutdownSignal::default(),
         };
         let remote = Some((Ipv4Addr::LOCALHOST, 1).into());
-        let client = Client { transport: Transport::Plain, common_name: None, remote };
+        let client = Client {
+            transport: Transport::Plain,
+            route: jangada_listen::Route::Network,
+            common_name: None,
+            remote,
+        };
         let caller = front.caller(&client, None, &front.limiter.local_share());
         Port { front, caller, shards, _host: host, runtime, _folder: folder }
     }

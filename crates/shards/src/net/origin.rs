@@ -36,14 +36,11 @@ impl Origin {
     /// Encodes the origin in hexadecimal digits, because a name may have any character.
     pub(crate) fn to_header(&self) -> HeaderValue {
         let bytes = encode_value(self).expect("an origin can be encoded");
-        let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        digits.try_into().expect("a header may have digits")
+        hex::encode(bytes).try_into().expect("a header may have digits")
     }
 
     /// Returns `None` if the header is malformed.
     pub(crate) fn from_header(digits: &[u8]) -> Option<Origin> {
-        let byte = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
-        let bytes: Vec<u8> = digits.chunks(2).map(byte).collect::<Option<_>>()?;
-        decode_value(&bytes).ok()
+        decode_value(&hex::decode(digits).ok()?).ok()
     }
 }

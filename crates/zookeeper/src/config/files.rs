@@ -8,6 +8,7 @@
 use std::cell::RefCell;
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use super::{Config, properties};
@@ -66,7 +67,7 @@ impl ServerFiles {
         if self.dynamic_path.borrow().is_none() {
             replace(&with_suffix(&path, ".bak"), &old, &path)?;
         }
-        let mut new = without_servers(&old, ensemble.servers.get(&own));
+        let mut new = without_servers(&as_utf8(&old), ensemble.servers.get(&own));
         let name = dynamic_path.to_string_lossy().replace('\\', "\\\\");
         writeln!(new, "dynamicConfigFile={name}")?;
         replace(&path, &new, &path)?;
@@ -83,6 +84,12 @@ impl ServerFiles {
 pub(super) fn version_of(dynamic_path: &Path) -> Option<i64> {
     let (_, digits) = dynamic_path.file_name()?.to_str()?.rsplit_once(".dynamic.")?;
     i64::from_str_radix(digits, 16).ok()
+}
+
+/// The bytes of a file with a byte-order mark as UTF-8, so that a line can be added to them. Bytes
+/// that are no such text stay as they are, because comments may be in any encoding.
+fn as_utf8(bytes: &[u8]) -> Vec<u8> {
+    jangada_text::decode(bytes).map_or_else(|_| bytes.to_vec(), String::into_bytes)
 }
 
 /// The text of `zoo.cfg` without its servers. It also loses each port for clients that the `own`
@@ -104,7 +111,7 @@ fn without_servers(text: &[u8], own: Option<&Server>) -> Vec<u8> {
         if backslashes.count() % 2 == 1 && !line_is_comment {
             continue;
         }
-        if !properties::parse(&String::from_utf8_lossy(&setting)).keys().any(is_replaced) {
+        if !properties::parse(&jangada_text::decode_lossy(&setting)).keys().any(is_replaced) {
             kept.extend_from_slice(&setting);
         }
         setting.clear();
@@ -125,7 +132,8 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 /// passwords.
 fn replace(path: &Path, bytes: &[u8], model: &Path) -> io::Result<()> {
     let draft = with_suffix(path, ".tmp");
-    let mut file = File::create(&draft)?;
+    let mut file =
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
     file.set_permissions(fs::metadata(model)?.permissions())?;
     file.write_all(bytes)?;
     file.sync_all()?;

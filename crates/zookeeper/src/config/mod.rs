@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 pub(crate) use files::ServerFiles;
+use jangada_listen::{BadBrowserSetting, BrowserGuard};
 use jangada_ops::audit::{AuditSettings, Output, Prefixes, WhenFull};
 use jangada_ops::backup::{
     BackupError, BackupSettings, Key, Location, Moment, Repository, RestorePlan, Retention,
@@ -48,34 +49,45 @@ const AUDIT_BYTES_MAX: u64 = 100 << 20;
 const AUDIT_FILES_MAX: u32 = 10;
 
 /// The prefixes of settings that are ignored without a warning, because most files have some of
-/// them. They tune mechanisms that Jangada does not have, or are meant for clients.
-const IRRELEVANT: [&str; 22] = [
+/// them. None can change a result or a protection.
+const IRRELEVANT: [&str; 21] = [
+    // Raft has other timers, and one kind of election.
     "initLimit",
     "syncLimit",
     "electionAlg",
+    // As in ZooKeeper, the line `server.N` decides whether a server votes.
     "peerType",
+    // The log is purged by its size, and has its own preallocation.
     "autopurge.",
     "snapCount",
     "preAllocSize",
+    // There is one implementation of connections, which always reloads certificates.
     "serverCnxnFactory",
+    "sslQuorumReloadCertFiles",
+    "client.certReload",
+    "fips-mode",
+    // Every session is global, which keeps all promises of a local one.
+    "localSessions",
+    // These are for clients, which often share the JVM's flags.
     "clientCnxnSocket",
     "client.secure",
     "sasl.client",
-    "fips-mode",
-    "localSessions",
-    "sslQuorumReloadCertFiles",
-    "client.certReload",
-    "requireClientAuthScheme",
+    // Kerberos is refused by the JAAS file that asks for it.
     "jaasLoginRenew",
     "kerberos.",
+    // There is no JVM.
     "log.",
     "root.logger",
     "java.",
     "com.sun.management.jmxremote",
 ];
 
+/// The settings that are `--cors` and `--host-whitelist` in the other server.
+const CORS: &str = "jangada.cors";
+const HOST_WHITELIST: &str = "jangada.hostWhitelist";
+
 /// A setting concerns security if its name contains one of these.
-const SECURITY_WORDS: [&str; 7] = ["ssl", "sasl", "auth", "acl", "secur", "audit", "x509"];
+const SECURITY_WORDS: [&str; 8] = ["ssl", "sasl", "auth", "acl", "secur", "audit", "x509", "https"];
 
 /// Why a server does not start with its configuration.
 #[derive(Debug, thiserror::Error)]
@@ -152,6 +164,8 @@ pub struct Config {
     pub(crate) peer_tls: Option<Tls>,
     pub(crate) secret: Secret,
     pub(crate) admin: Option<Admin>,
+    /// Which web pages may send requests to the ports for HTTP.
+    pub(crate) browsers: BrowserGuard,
     /// The address of a separate HTTP port that serves only the metrics.
     pub(crate) metrics_address: Option<Address>,
     /// The allowed four-letter words, or `*`.
@@ -206,6 +220,7 @@ impl Config {
     /// See [`ConfigError`].
     pub fn read(path: &Path, jvm_flags: &str) -> Result<Config, ConfigError> {
         let properties = &mut Properties::new(&properties::read(path)?, jvm_flags);
+        refuse_unreadable(properties, jvm_flags)?;
         refuse_missing_features(properties)?;
         let data_dir: PathBuf =
             properties.text("dataDir").ok_or_else(|| invalid("dataDir", "it must be set"))?.into();
@@ -233,14 +248,15 @@ impl Config {
             ));
         }
         let has_unified_port = properties.switch("client.portUnification", false)?;
-        let client_tls =
-            security::tls(properties, "ssl", secure_address.is_some() || has_unified_port)?;
+        let mut warnings = Vec::new();
+        let has_client_tls = secure_address.is_some() || has_unified_port;
+        let client_tls = security::tls(properties, "ssl", has_client_tls, &mut warnings)?;
         let has_peer_tls = properties.switch("sslQuorum", false)?;
         let is_admin_unified = properties.switch("admin.portUnification", false)?;
         let has_admin_tls = properties.switch("admin.forceHttps", false)? || is_admin_unified;
-        let quorum_tls = security::tls(properties, "ssl.quorum", has_peer_tls || has_admin_tls)?;
+        let quorum_tls =
+            security::tls(properties, "ssl.quorum", has_peer_tls || has_admin_tls, &mut warnings)?;
 
-        let mut warnings = Vec::new();
         if properties.text("com.sun.management.jmxremote.port").is_some() {
             warnings.push("there is no JMX, so its port stays closed; use mntr or /metrics".into());
         }
@@ -271,7 +287,16 @@ impl Config {
         }
         let words = properties.text("4lw.commands.whitelist").unwrap_or_default() + ",srvr";
         let words = words.split(',').map(str::trim).chain(has_read_only_mode.then_some("isro"));
+        let own_hosts = ensemble.servers.values().map(|server| server.host.as_str());
+        let browsers = BrowserGuard::new(&properties.list(CORS), &properties.list(HOST_WHITELIST))
+            .map_err(|error| match error {
+                BadBrowserSetting::Origin(_) => invalid(CORS, error),
+                BadBrowserSetting::Host(_) => invalid(HOST_WHITELIST, error),
+            })?
+            .with_hosts(own_hosts)
+            .with_settings(CORS, HOST_WHITELIST);
         let mut config = Config {
+            browsers,
             files: (path.to_owned(), dynamic_file),
             may_start_empty: properties.switch("db.autocreate", true)?,
             log_dir,
@@ -347,6 +372,19 @@ fn check_prepared(folder: &Path) -> Result<(), ConfigError> {
     let advice = "mount its volume or, on a new server, create that directory";
     let problem = format!("it is false, and {} is missing; {advice}", missing.display());
     Err(invalid("datadir.autocreate", problem))
+}
+
+/// Fails if a setting is not what its author has written, or is in a file that only Java reads.
+fn refuse_unreadable(properties: &Properties, jvm_flags: &str) -> Result<(), ConfigError> {
+    let is_garbled = |text: &String| text.contains([char::REPLACEMENT_CHARACTER, '\0']);
+    let mut settings = properties.file.iter();
+    if let Some((name, _)) = settings.find(|(name, value)| is_garbled(name) || is_garbled(value)) {
+        return Err(invalid(&name.replace('\0', ""), jangada_text::NotText));
+    }
+    match jvm_flags.split_whitespace().find(|flag| flag.starts_with('@')) {
+        Some(file) => Err(invalid(file, "Jangada reads no file of flags; move them to zoo.cfg")),
+        None => Ok(()),
+    }
 }
 
 /// Fails if a setting switches on a feature that Jangada does not have, such as weighted quorums.
@@ -480,6 +518,11 @@ fn admin(
     browsing: Browsing,
 ) -> Result<Option<Admin>, ConfigError> {
     let needs_certificate = properties.switch("admin.needClientAuth", false)?;
+    let is_enabled = properties.switch("admin.enableServer", true)?;
+    if is_enabled && needs_certificate && tls.is_none() {
+        let problem = "the admin server has no TLS, and would serve anybody; set admin.forceHttps";
+        return Err(invalid("admin.needClientAuth", problem));
+    }
     if let Some(Tls { acceptor, .. }) = &mut tls {
         acceptor.admits_anonymous = !needs_certificate;
         acceptor.check_origin = false;
@@ -499,7 +542,7 @@ fn admin(
             Some(_) => return Err(invalid("jangada.browse", "write none, local or all")),
         },
     };
-    Ok(properties.switch("admin.enableServer", true)?.then_some(admin))
+    Ok(is_enabled.then_some(admin))
 }
 
 /// Returns the address for metrics, if the file selects ZooKeeper's Prometheus provider.
@@ -512,6 +555,11 @@ fn metrics_address(properties: &mut Properties) -> Result<Option<Address>, Confi
 
 /// Reads the schedule of backups; `None` without `jangada.backup.url`.
 fn backup(properties: &mut Properties) -> Result<Option<BackupSettings>, ConfigError> {
+    if !properties.has("jangada.backup.url") {
+        let schedule =
+            ["jangada.backup.interval", "jangada.backup.keep", "jangada.backup.keepDaily"];
+        properties.refuse(&schedule, "there are no backups without jangada.backup.url")?;
+    }
     let interval = properties.duration("jangada.backup.interval")?;
     let interval = interval.unwrap_or(Duration::from_hours(1)).max(Duration::from_secs(1));
     let retention = Retention {
@@ -571,16 +619,22 @@ fn milliseconds(
 fn leftovers(properties: &Properties) -> Result<Vec<String>, ConfigError> {
     let mut warnings = Vec::new();
     for (name, value) in properties.file.iter().chain(&properties.flags) {
-        if IRRELEVANT.iter().any(|prefix| name.starts_with(prefix)) {
+        // In the file, ZooKeeper ignores a key that begins with `zookeeper.`, and so does Jangada.
+        let short_name = name.strip_prefix("zookeeper.").unwrap_or(name);
+        if IRRELEVANT.iter().any(|prefix| short_name.starts_with(prefix)) {
             continue;
         }
-        if name.starts_with("jangada.") {
+        if short_name.starts_with("jangada.") {
             return Err(invalid(name, "there is no such setting; check its spelling"));
         }
-        // ZooKeeper also ignores a key in the file that begins with `zookeeper.`.
-        let is_switched_off = value == "false" || name.starts_with("zookeeper.");
+        let is_switched_off = value == "false";
         if !is_switched_off && SECURITY_WORDS.iter().any(|word| name.to_lowercase().contains(word))
         {
+            if short_name != name {
+                let problem =
+                    "it has no effect in zoo.cfg; write it without 'zookeeper.', or remove it";
+                return Err(invalid(name, problem));
+            }
             let remedy = "remove it if the server is safe without it";
             return Err(ConfigError::Unsupported {
                 name: name.clone(),

@@ -34,6 +34,22 @@ impl Properties {
         }
     }
 
+    /// Whether a setting has a value that has not been used yet.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.file.get(name).or(self.flags.get(name)).is_some_and(|value| !value.is_empty())
+    }
+
+    /// Fails with this `problem` if any of these settings [is there](Properties::has).
+    pub(super) fn refuse(&self, names: &[&str], problem: &str) -> Result<(), ConfigError> {
+        names.iter().find(|name| self.has(name)).map_or(Ok(()), |name| Err(invalid(name, problem)))
+    }
+
+    /// Removes a list whose items are separated by commas.
+    pub(super) fn list(&mut self, name: &str) -> Vec<String> {
+        let text = self.text(name).unwrap_or_default();
+        text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
+    }
+
     /// Removes a setting and returns its value, from the file or else from the flags. An empty
     /// value counts as unset.
     pub(super) fn text(&mut self, name: &str) -> Option<String> {
@@ -95,12 +111,14 @@ pub(super) fn invalid(name: &str, problem: impl Display) -> ConfigError {
     ConfigError::Invalid { name: name.to_owned(), problem: problem.to_string() }
 }
 
-/// Reads a configuration file. Invalid UTF-8 is replaced and not refused, because comments may be
-/// in another encoding.
+/// Reads a text file. Malformed bytes are replaced and not refused, because comments may be in
+/// another encoding.
 pub(super) fn read(path: &Path) -> Result<String, ConfigError> {
-    let bytes =
-        std::fs::read(path).map_err(|error| ConfigError::File { path: path.to_owned(), error })?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(jangada_text::decode_lossy(&read_bytes(path)?))
+}
+
+pub(super) fn read_bytes(path: &Path) -> Result<Vec<u8>, ConfigError> {
+    std::fs::read(path).map_err(|error| ConfigError::File { path: path.to_owned(), error })
 }
 
 /// Reads the format of `java.util.Properties`.

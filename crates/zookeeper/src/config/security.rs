@@ -40,15 +40,26 @@ pub(super) fn secret(
     let has_sasl = properties.switch(SASL, false)?;
     let section = properties.text("quorum.auth.server.saslLoginContext");
     let section = section.unwrap_or_else(|| "QuorumServer".to_owned());
-    // The others say how ZooKeeper turns SASL on in steps, or belong to Kerberos.
-    properties.all("quorum.auth.");
+    // These say how ZooKeeper turns SASL on in steps. Here a secret is always required.
+    let mut is_required = false;
+    for name in ["quorum.auth.serverRequireSasl", "quorum.auth.learnerRequireSasl"] {
+        is_required |= properties.switch(name, false)?;
+    }
+    // Every server knows all users here, and Kerberos is refused by its section.
+    properties.text("quorum.auth.learner.saslLoginContext");
+    properties.all("quorum.auth.kerberos.");
 
     if let Some(path) = properties.text(FILE) {
-        let secret = properties::read(Path::new(&path))?.trim().as_bytes().to_vec();
+        // Every server must derive the same secret, whatever its release, so this is no text file.
+        let bytes = properties::read_bytes(Path::new(&path))?;
+        let secret = String::from_utf8_lossy(&bytes).trim().as_bytes().to_vec();
         if secret.len() < SECRET_BYTES_MIN {
             return Err(invalid(FILE, "it is too short; 'openssl rand -hex 32' prints a secret"));
         }
         return Ok(Secret(secret));
+    }
+    if is_required && !has_sasl {
+        return Err(invalid(SASL, "the servers are to require SASL, so set it to true"));
     }
     if !has_sasl {
         return Ok(Secret::default());
@@ -70,11 +81,12 @@ pub(super) fn secret(
 }
 
 /// Removes the TLS settings that begin with `prefix`, and returns them if TLS `is_needed`.
-/// Otherwise missing key stores are no error, and the result is `None`.
+/// Otherwise the result is `None`.
 pub(super) fn tls(
     properties: &mut Properties,
     prefix: &str,
     is_needed: bool,
+    warnings: &mut Vec<String>,
 ) -> Result<Option<Tls>, ConfigError> {
     let name = |name: &str| format!("{prefix}.{name}");
     let (own, own_password) = store(properties, &name("keyStore"))?;
@@ -82,16 +94,17 @@ pub(super) fn tls(
     let client_auth = properties.text(&name("clientAuth")).unwrap_or_default().to_ascii_lowercase();
     let checks_hosts = properties.switch(&name("hostnameVerification"), true)?;
     let checks_origin = properties.switch(&name("clientHostnameVerification"), prefix != "ssl")?;
-    let list = |text: Option<String>| -> Vec<String> {
-        text.iter().flat_map(|text| text.split(',')).map(|item| item.trim().to_owned()).collect()
-    };
-    let suites = list(properties.text(&name("ciphersuites")));
-    let versions = list(properties.text(&name("enabledProtocols")));
+    let suites = properties.list(&name("ciphersuites"));
+    let versions = properties.list(&name("enabledProtocols"));
+    // The first only names Java's implementation, since the versions are those above. The others
+    // cannot weaken a check: handshakes have a fixed limit, and no name is looked up in reverse for
+    // a server's certificate.
     for unused in ["protocol", "handshakeDetectionTimeoutMillis", "allowReverseDnsLookup"] {
         properties.text(&name(unused));
     }
     if !is_needed {
-        return Ok(None);
+        let is_asked_for = own.is_some() || trusted.is_some() || client_auth == "need";
+        return if is_asked_for { unenforced(prefix, warnings).map(|()| None) } else { Ok(None) };
     }
 
     let own = own.ok_or_else(|| invalid(&name("keyStore.location"), "TLS needs it"))?;
@@ -128,6 +141,18 @@ pub(super) fn tls(
         alpn_protocols: Vec::new(),
     };
     Ok(Some(Tls { acceptor, checks_hosts }))
+}
+
+/// Reports settings of TLS that no port uses. Servers get their own key stores one at a time,
+/// before `sslQuorum` is switched on, so those are only worth a warning.
+fn unenforced(prefix: &str, warnings: &mut Vec<String>) -> Result<(), ConfigError> {
+    if prefix == "ssl" {
+        let problem = "no port uses TLS, so clients would be served in plain text; set \
+                       secureClientPort, or remove the settings ssl.*";
+        return Err(invalid("ssl.*", problem));
+    }
+    warnings.push(format!("the servers talk in plain text in spite of {prefix}.*; set sslQuorum"));
+    Ok(())
 }
 
 /// Returns the path and the password of a key store or a trust store. The setting `type` is only
@@ -182,6 +207,10 @@ pub(super) fn authentication(
     let schemes = properties.text("enforce.auth.schemes").unwrap_or_default();
     let mut required_schemes: Vec<String> =
         schemes.split(',').map(|scheme| scheme.trim().to_owned()).collect();
+    if !schemes.is_empty() && !properties.has("enforce.auth.enabled") {
+        let problem = "it has no effect by itself; set enforce.auth.enabled to true, or to false";
+        return Err(invalid("enforce.auth.schemes", problem));
+    }
     if !properties.switch("enforce.auth.enabled", false)? {
         required_schemes.clear();
     } else if !required_schemes
@@ -190,8 +219,16 @@ pub(super) fn authentication(
     {
         return Err(invalid("enforce.auth.schemes", "list some of digest, ip, sasl and x509"));
     }
+    let has_decided = properties.has("sessionRequireClientSASLAuth");
     if properties.switch("sessionRequireClientSASLAuth", false)? {
         required_schemes = vec!["sasl".to_owned()];
+    }
+    // Many guides and Bitnami's image set this, which no release of ZooKeeper has ever had.
+    let seems_required = properties.text("requireClientAuthScheme").is_some();
+    if seems_required && required_schemes.is_empty() && !has_decided {
+        let problem = "it protects nothing, as in ZooKeeper; set sessionRequireClientSASLAuth to \
+                       true, or to false to go on serving anonymous clients";
+        return Err(invalid("requireClientAuthScheme", problem));
     }
     if required_schemes == ["sasl"] && sasl_passwords.as_ref().is_none_or(BTreeMap::is_empty) {
         let problem = format!(

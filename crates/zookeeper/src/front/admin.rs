@@ -13,7 +13,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use jangada_listen::{Connection, Resource, ResponseMemory, Share};
+use jangada_listen::{BrowserRefusal, Client, Connection, Resource, ResponseMemory, Share};
 use jangada_ops::audit::Text;
 use jangada_ops::{Cluster, prometheus};
 use serde_json::{Value, json};
@@ -44,11 +44,14 @@ type Response = http::Response<UnsyncBoxBody<Bytes, io::Error>>;
 pub(super) async fn serve(front: ZooKeeperFront, connection: Connection) -> io::Result<()> {
     let Connection { stream, client, slot, stopping } = connection;
     let remote = client.remote.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
-    let front = &front;
+    let (front, client) = (&front, &client);
     let share = slot.share();
     let respond =
         hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
-            Ok::<_, Infallible>(route(front, &request.map(drop), remote, share).await)
+            Ok::<_, Infallible>(match check_browser(front, &request, client) {
+                Ok(()) => route(front, &request.map(drop), remote, share).await,
+                Err(refusal) => error(refusal.status, &refusal.text),
+            })
         });
     let mut builder = hyper::server::conn::http1::Builder::new();
     builder
@@ -60,6 +63,18 @@ pub(super) async fn serve(front: ZooKeeperFront, connection: Connection) -> io::
             served.map_err(io::Error::other)
         }
         () = stopping.wait() => Ok(()),
+    }
+}
+
+fn check_browser<T>(
+    front: &ZooKeeperFront,
+    request: &Request<T>,
+    client: &Client,
+) -> Result<(), BrowserRefusal> {
+    let browsers = &front.context.config.browsers;
+    match front.protocol {
+        Protocol::Metrics => browsers.for_metrics().check(request, client),
+        _ => browsers.check(request, client),
     }
 }
 

@@ -25,9 +25,11 @@ Jangada has the data of this server. This file keeps ZooKeeper from starting wit
 To go back with all writes, start Jangada, and run: jangada zookeeper zoo.cfg --hand-back
 ";
 
-/// The permissions of the fence, and those that ZooKeeper gives its own files.
 const FENCE_MODE: u32 = 0;
-const SNAPSHOT_MODE: u32 = 0o666;
+
+/// Only the owner may read what is handed back, as with Jangada's own files. A snapshot has every
+/// node whatever its ACL, and the hashes of passwords.
+const SNAPSHOT_MODE: u32 = 0o600;
 
 impl<F: FileSystem> Files<F> {
     /// Whether Jangada has fenced this server's directories.
@@ -72,12 +74,12 @@ impl<F: FileSystem> Files<F> {
         let (system, draft) = (&self.system, self.snapshots.with_extension("from-jangada"));
         self.fence()?;
         system.remove(&draft)?;
-        system.create_folder(&draft)?;
+        system.create_private_folder(&draft)?;
         let snapshot = draft.join(format!("snapshot.{:x}", image.digest.zxid));
         system.create(&snapshot, SNAPSHOT_MODE, &|out| image.write(out))?;
         if self.logs != self.snapshots {
             system.remove(&self.logs)?;
-            system.create_folder(&self.logs)?;
+            system.create_private_folder(&self.logs)?;
         }
         system.exchange(&draft, &self.snapshots)?;
         system.remove(&draft)

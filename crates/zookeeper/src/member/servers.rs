@@ -202,6 +202,9 @@ fn connect(address: &str) -> io::Result<TcpStream> {
 pub(crate) fn security(tls: Option<&Tls>) -> Result<PeerSecurity, RunError> {
     let settings = tls.map(|tls| &tls.acceptor);
     let trusted = settings.and_then(|settings| settings.trusted.clone());
+    if let Some(settings) = settings {
+        settings.own.check_form(trusted.as_deref(), &settings.passwords)?;
+    }
     let dialer = Dialer::open(DialerSettings {
         own: settings.map(|settings| settings.own.clone()),
         trust: match (trusted, tls) {

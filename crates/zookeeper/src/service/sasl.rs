@@ -43,7 +43,7 @@ impl Exchange {
         nonce: &[u8],
         passwords: &BTreeMap<String, String>,
     ) -> Progress {
-        let nonce = hexadecimal(nonce);
+        let nonce = hex::encode(nonce);
         match std::mem::replace(self, Exchange::Over) {
             Exchange::Unstarted => {
                 *self = Exchange::Challenged;
@@ -90,12 +90,12 @@ fn verify(
     if let Some(identity) = field("authzid") {
         key.update(format!(":{identity}"));
     }
-    let key = hexadecimal(&key.finalize());
+    let key = hex::encode(key.finalize());
 
     // The client's response and the server's proof are the same hash, with different methods.
     let hash = |method: &str| {
-        let target = hexadecimal(&Md5::digest(format!("{method}:{own_uri}")));
-        hexadecimal(&Md5::digest(format!("{key}:{nonce}:00000001:{client_nonce}:auth:{target}")))
+        let target = hex::encode(Md5::digest(format!("{method}:{own_uri}")));
+        hex::encode(Md5::digest(format!("{key}:{nonce}:00000001:{client_nonce}:auth:{target}")))
     };
     let is_right: bool =
         hash("AUTHENTICATE").as_bytes().ct_eq(field("response")?.as_bytes()).into();
@@ -136,10 +136,6 @@ fn directives(text: &str) -> Option<BTreeMap<String, String>> {
 /// otherwise in UTF-8.
 fn latin1_if_possible(text: &str) -> Vec<u8> {
     text.chars().map(u8::try_from).collect::<Result<_, _>>().unwrap_or_else(|_| text.into())
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

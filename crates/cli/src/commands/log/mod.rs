@@ -2,7 +2,7 @@
 
 mod commands;
 
-use std::io::{self, BufWriter, Write};
+use std::io::{BufWriter, Write};
 use std::path::Path;
 
 use jangada_wal::inspect::{
@@ -32,7 +32,7 @@ fn walk(dir: &Path, text: impl Fn(&Finding) -> Option<String>) -> Result<inspect
     let disk = FileDisk::read_only(dir).map_err(|error| {
         failed(format!("{error}; name the directory of a log, such as default.etcd/member/wal"))
     })?;
-    let mut out = BufWriter::new(io::stdout().lock());
+    let mut out = BufWriter::new(output::stdout());
     let mut written = Ok(());
     let totals = inspect::inspect(&disk, &mut |finding| {
         if let Some(line) = text(&finding).filter(|_| written.is_ok()) {
@@ -63,7 +63,7 @@ fn dump(dir: &Path, json: bool, decodes: bool) -> Result<(), Failure> {
     if json {
         return Ok(output::print_json(&totals_json(&totals))?);
     }
-    Ok(writeln!(io::stdout().lock(), "{}", totals_text(&totals))?)
+    Ok(writeln!(output::stdout(), "{}", totals_text(&totals))?)
 }
 
 fn check(dir: &Path, json: bool) -> Result<(), Failure> {
@@ -81,7 +81,7 @@ fn check(dir: &Path, json: bool) -> Result<(), Failure> {
     if json {
         output::print_json(&totals_json(&totals))?;
     } else {
-        writeln!(io::stdout().lock(), "{}", totals_text(&totals))?;
+        writeln!(output::stdout(), "{}", totals_text(&totals))?;
     }
     match totals.corrupted {
         0 => Ok(()),

@@ -9,6 +9,7 @@
 //! 2. A standby is opened only in an epoch whose freeze is in force.
 //! 3. A freeze is lifted only after the standby has left its epoch without being opened.
 
+mod certificates;
 mod compare;
 mod etcd;
 mod feed;
@@ -17,7 +18,7 @@ mod side;
 mod target;
 
 use std::cell::Cell;
-use std::io::{self, Write};
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use jangada_etcd::proto::etcdserverpb as pb;
@@ -150,6 +151,8 @@ impl Migration<'_> {
         if let Some(etcd) = &self.target.etcd {
             tell!("etcd has no standby mode: keep its client port closed to all other clients");
             etcd.lock().await?;
+        } else {
+            certificates::check(self.source, self.target.side).await?;
         }
         let (at_source, at_target) = self.users().await?;
         if at_source.revision.and(at_target.revision).is_none() {
@@ -475,7 +478,7 @@ impl Migration<'_> {
     fn print(&self, json: &Value, text: &str) -> Result<(), Failure> {
         Ok(match self.target.side.options.output {
             Some(Format::Json) => output::print_json(json),
-            _ => writeln!(io::stdout(), "{text}"),
+            _ => writeln!(output::stdout(), "{text}"),
         }?)
     }
 }

@@ -84,7 +84,7 @@ fn save(
             "revision": revision,
         }))?,
         Format::Simple | Format::Table => {
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             writeln!(out, "Snapshot saved at {path}")?;
             writeln!(out, "Revision {revision} from {}", saved.endpoint)?;
             if !saved.version.is_empty() {
@@ -294,7 +294,7 @@ fn status(options: &arguments::Client, path: &Path) -> Result<(), Failure> {
         output::bytes_text(total_bytes),
     ];
     match options.output.unwrap_or(Format::Simple) {
-        Format::Simple => writeln!(io::stdout().lock(), "{}", row.join(", "))?,
+        Format::Simple => writeln!(output::stdout(), "{}", row.join(", "))?,
         Format::Table => {
             output::print_table(&["hash", "revision", "total keys", "total size"], &[row])?;
         }
@@ -368,7 +368,7 @@ fn restore(options: &arguments::Client, what: &SnapshotRestore) -> Result<(), Fa
             "dataDir": data_dir,
         }))?,
         Format::Simple | Format::Table => writeln!(
-            io::stdout().lock(),
+            output::stdout(),
             "Restored revision {} into {data_dir}, for member {:x} of cluster {:x}",
             restored.revision,
             restored.member_id,

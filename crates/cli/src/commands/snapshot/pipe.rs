@@ -25,6 +25,7 @@ const SECTOR_BYTES: usize = 512;
 
 /// Opens `path` if it is standard output, a named pipe or a device. Saving to these as to a file
 /// would replace the name with a regular file.
+#[expect(clippy::disallowed_methods, reason = "it refuses a terminal")]
 pub(super) fn open(path: &Path) -> Result<Option<Arc<File>>, Failure> {
     let kind = path.metadata().map(|found| found.file_type());
     let opened = if ["-", "/dev/stdout", "/dev/fd/1"].iter().any(|name| path == Path::new(name)) {

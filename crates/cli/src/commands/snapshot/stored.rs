@@ -172,7 +172,7 @@ pub(super) fn list(
     let rows = rows_of(&catalog);
     match options.output.unwrap_or(Format::Simple) {
         Format::Simple => {
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             rows.iter().try_for_each(|row| writeln!(out, "{}", row.cells().join(", ")))?;
         }
         Format::Table => {

@@ -57,7 +57,7 @@ pub(crate) fn run(options: &arguments::Client, support: &Support) -> Result<(), 
         report["logs"][log.display().to_string()] = missing.note(log.display(), log_tail(log));
     }
     if let Some(file) = &support.env_file {
-        let variables = fs::read_to_string(file).map(|text| redact::variables(&text));
+        let variables = jangada_text::read(file).map(|text| redact::variables(&text));
         report["variables"] = missing.note(file.display(), variables);
     }
     if let Some(directory) = &support.data_dir {
@@ -71,7 +71,7 @@ pub(crate) fn run(options: &arguments::Client, support: &Support) -> Result<(), 
     for problem in &missing.0 {
         tell!("not collected: {problem}");
     }
-    Ok(writeln!(io::stdout(), "Report saved at {path}; read it before you share it")?)
+    Ok(writeln!(output::stdout(), "Report saved at {path}; read it before you share it")?)
 }
 
 /// The parts that could not be collected, each with its error.
@@ -143,7 +143,7 @@ fn host() -> Value {
     let mut host = json!({"architecture": std::env::consts::ARCH, "cores": cores});
     for path in HOST_FILES {
         // Not every kernel has all of them.
-        if let Ok(text) = fs::read_to_string(path) {
+        if let Ok(text) = jangada_text::read(path.as_ref()) {
             host[path] = text.lines().collect();
         }
     }

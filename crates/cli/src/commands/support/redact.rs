@@ -53,9 +53,7 @@ pub(super) fn log_line(line: &[u8]) -> Option<Value> {
 }
 
 fn redacted<'a>(setting: &Setting, value: &'a str) -> &'a str {
-    // A discovery URL ends in a token, and any URL can have a password before an `@`.
-    let is_token = ["initial-cluster-token", "discovery"].contains(&setting.name);
-    if setting.kind == Kind::Secret || is_token || value.contains('@') { HIDDEN } else { value }
+    if setting.may_reveal_secret(value) { HIDDEN } else { value }
 }
 
 #[cfg(test)]

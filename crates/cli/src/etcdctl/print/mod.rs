@@ -18,6 +18,7 @@ use prost::Message;
 
 use super::exit::{BAD_FEATURE, Exit};
 use super::syntax::{Flag, Kind};
+use crate::output;
 
 pub(super) const WRITE_OUT: Flag =
     Flag::new("write-out", Kind::Text, "simple, json, fields, table or protobuf")
@@ -149,7 +150,7 @@ impl Printer {
     }
 
     pub(super) fn print(self, report: &Report<'_>) -> Result<(), Exit> {
-        let (out, is_hex) = (&mut BufWriter::new(io::stdout().lock()), self.is_hex);
+        let (out, is_hex) = (&mut BufWriter::new(output::stdout()), self.is_hex);
         let printed = match self.format {
             Format::Simple => simple::Simple { out, is_hex }.report(report).map_err(Unprinted::Io),
             Format::Json => json::Json { out, is_hex }.report(report).map_err(Unprinted::Io),

@@ -16,11 +16,20 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 
 use crate::machine::snapshot::{CHUNK_BYTES_MAX, Chunk, SnapshotError};
+
+/// Creates directories that only their owner can enter. An application's directory may be open to
+/// all, and its storage engine gives its files whatever permissions it likes.
+pub(super) fn private_directory() -> fs::DirBuilder {
+    let mut builder = fs::DirBuilder::new();
+    builder.mode(0o700);
+    builder
+}
 
 /// A temporary directory that is removed on drop. A new thread does the removal, because deleting
 /// large files is slow, and the member's own thread drops this value when a transfer fails.
@@ -28,7 +37,7 @@ pub(super) struct Scratch(PathBuf);
 
 impl Scratch {
     pub(super) fn create(path: PathBuf) -> io::Result<Scratch> {
-        fs::create_dir(&path)?;
+        private_directory().create(&path)?;
         Ok(Scratch(path))
     }
 

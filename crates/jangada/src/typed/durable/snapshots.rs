@@ -69,7 +69,7 @@ impl Reader {
         applied_state: Bytes,
     ) -> Result<Reader, StorageError> {
         let copy = scratch.path().join(FILES);
-        fs::create_dir(&copy)?;
+        super::files::private_directory().create(&copy)?;
         let view = machine.view(&copy)?;
         Ok(Reader { applied_state, unwritten: Some((view, scratch)), checkpoint: None })
     }
@@ -173,7 +173,7 @@ impl<D: DurableStateMachine> Stage<D> {
         if !stream.try_exists()? {
             return self.opener.open(&directory);
         }
-        fs::create_dir(&directory)?;
+        super::files::private_directory().create(&directory)?;
         let mut machine = self.opener.open(&directory)?;
         // A state machine with records has ignored its directory, and may have opened the files of
         // the running state. Loading would overwrite those files.

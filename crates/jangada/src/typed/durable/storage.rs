@@ -34,7 +34,9 @@ impl<D: DurableStateMachine> IntoReplica for Durable<D> {
         let Durable { directory, opener, sync_after_bytes } = self;
         let directory = FileDisk::open(directory)?;
         let generation = remove_leftovers(directory.path())?;
-        std::fs::create_dir_all(state_path(directory.path(), generation))?;
+        super::files::private_directory()
+            .recursive(true)
+            .create(state_path(directory.path(), generation))?;
         directory.sync_directory()?;
         let (state, sessions) = State::open(&opener, directory.path(), generation)?;
         let verified = BTreeSet::new();

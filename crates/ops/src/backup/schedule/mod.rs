@@ -184,7 +184,11 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
     ) {
         let mut pause = Duration::ZERO;
         loop {
-            match step().await {
+            let stepped = async {
+                self.read_lineage().map_err(std::io::Error::from)?;
+                step().await
+            };
+            match stepped.await {
                 Ok(Step::Idle) => {}
                 Ok(Step::Done) => pause = Duration::ZERO,
                 Err(error) => {
@@ -218,15 +222,20 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         self.lineage_with_bytes().1
     }
 
-    /// The lineage in the member's present state, encoded and decoded.
+    /// The lineage in the member's present state, encoded and decoded. If that cannot be read, it
+    /// is the last one that could, and so no swap that expects it takes place.
     fn lineage_with_bytes(&self) -> (Bytes, Rc<Lineage>) {
+        self.read_lineage().unwrap_or_else(|_| self.decoded.borrow().clone())
+    }
+
+    fn read_lineage(&self) -> Result<(Bytes, Rc<Lineage>), super::UnknownLineage> {
         let bytes = self.subject.lineage();
         let (cached_bytes, cached) = &mut *self.decoded.borrow_mut();
         if *cached_bytes != bytes {
-            *cached = Rc::new(Lineage::decode(&bytes));
+            *cached = Rc::new(Lineage::decode(&bytes)?);
             cached_bytes.clone_from(&bytes);
         }
-        (bytes, Rc::clone(cached))
+        Ok((bytes, Rc::clone(cached)))
     }
 
     /// Applies `change` to the cluster's lineage by compare-and-swap.
@@ -251,7 +260,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
 
             // If any member's swap has taken place, go on at once. If none has, the cluster may be
             // out of reach, so back off.
-            if self.subject.lineage() == expected {
+            if self.lineage_with_bytes().0 == expected {
                 self.runtime.pause(pause).await;
                 pause = (2 * pause).min(RETRY_PAUSE_MAX);
             }

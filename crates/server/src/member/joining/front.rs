@@ -12,7 +12,7 @@ use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use jangada_listen::{Connection, Front, Limiter, Limits, ShutdownSignal};
+use jangada_listen::{BrowserGuard, Client, Connection, Front, Limiter, Limits, ShutdownSignal};
 use jangada_ops::joining::{InitRequest, VisitHandler};
 use jangada_ops::prometheus::{CONTENT_TYPE, Expose, Exposition, Kind};
 use serde::{Deserialize, Serialize};
@@ -51,6 +51,7 @@ pub(super) struct WaitingFront {
     state: &'static str,
     /// The cluster's secret, or nothing.
     secret: Arc<[u8]>,
+    browsers: Arc<BrowserGuard>,
     limiter: Limiter,
     shutdown: ShutdownSignal,
 }
@@ -69,9 +70,9 @@ impl Front for WaitingFront {
     }
 
     async fn serve(self, connection: Connection) -> io::Result<()> {
-        let front = &self;
+        let (front, client) = (&self, &connection.client);
         let respond = hyper::service::service_fn(move |request| async move {
-            Ok::<_, Infallible>(front.respond(request).await)
+            Ok::<_, Infallible>(front.respond(request, client).await)
         });
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder.timer(TokioTimer::new()).keep_alive(false);
@@ -81,12 +82,22 @@ impl Front for WaitingFront {
 }
 
 impl WaitingFront {
-    pub(super) fn new(handler: Arc<VisitHandler>, state: &'static str, secret: &[u8]) -> Self {
+    pub(super) fn new(
+        handler: Arc<VisitHandler>,
+        state: &'static str,
+        secret: &[u8],
+        browsers: &BrowserGuard,
+    ) -> Self {
+        // It also stands in for the port of metrics.
+        let browsers = Arc::new(browsers.for_metrics());
         let (limiter, shutdown) = (Limiter::new(&Limits::least()), ShutdownSignal::default());
-        WaitingFront { handler, state, secret: secret.into(), limiter, shutdown }
+        WaitingFront { handler, state, secret: secret.into(), browsers, limiter, shutdown }
     }
 
-    async fn respond(&self, request: Request<Incoming>) -> Response<String> {
+    async fn respond(&self, request: Request<Incoming>, client: &Client) -> Response<String> {
+        if let Err(refusal) = self.browsers.check(&request, client) {
+            return respond(refusal.status, TEXT, refusal.text);
+        }
         match (request.method(), request.uri().path(), self.handler.ticket()) {
             (_, path, _) if path.starts_with("/livez") => {
                 respond(StatusCode::OK, TEXT, "ok\n".to_owned())

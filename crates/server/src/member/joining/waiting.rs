@@ -118,7 +118,7 @@ fn without_member<T>(
     let peer = peer.collect::<Result<_, _>>()?;
     let visits = joiner.visits();
     let handler = joiner.visit_handler();
-    let front = WaitingFront::new(Arc::clone(handler), state, &secret(config)?);
+    let front = WaitingFront::new(Arc::clone(handler), state, &secret(config)?, &config.browsers);
     let acceptor = security::of_http1_clients(config)?;
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{CONTENT_TYPE, ORIGIN};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use jangada::NodeId;
@@ -125,6 +125,10 @@ async fn parse(request: Request<Incoming>) -> Result<Call, Error> {
     let name = request.uri().path().trim_start_matches('/').to_owned();
     if request.method() != Method::POST && name != "health" {
         return Err(invalid(&"every request except /health and /metrics is a POST"));
+    }
+    // Any web page may send a POST to any address. A browser then names the page's origin.
+    if request.headers().contains_key(ORIGIN) {
+        return Err(invalid(&"web pages may not call this port"));
     }
     let body = Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect();
     let body = tokio::time::timeout(PATIENCE, body).await.map_err(|error| invalid(&error))?;
