@@ -220,15 +220,18 @@ impl Workshop {
     async fn serve(&self, program: Program) -> (Cluster, u16) {
         let (mut cluster, port) = (Plan::new(program, 1).prepare(), free_port());
         cluster.members[0].client_url = format!("https://127.0.0.1:{port}");
-        let flags = [
+        let mut flags = vec![
             self.flag("cert-file", "0-good.pem"),
             self.flag("key-file", "0.key"),
             self.flag("trusted-ca-file", "trusted.pem"),
-            self.flag("client-crl-file", "revoked.crl"),
             "--client-cert-auth".to_owned(),
             format!("--client-cert-allowed-hostname={HOST}"),
         ];
-        cluster.start_with(0, &flags.each_ref().map(|flag| &**flag));
+        // etcd sees no twins, and its releases disagree about the format of this list.
+        if matches!(cluster.program, Program::Jangada) {
+            flags.push(self.flag("client-crl-file", "revoked.crl"));
+        }
+        cluster.start_with(0, &Vec::from_iter(flags.iter().map(String::as_str)));
         until(async || self.is_admitted(port, 0, "good").then_some(())).await;
         (cluster, port)
     }
