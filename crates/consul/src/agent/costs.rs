@@ -13,15 +13,13 @@ use super::fake_io::{Clock, FakeIo, request};
 use crate::costs::amplification::{Allowance, Draw, Size, Subject, search};
 use crate::costs::{draw_checks, draw_service, text};
 
-const READS: [&str; 5] = [
-    "agent/services?",
-    "agent/checks?",
-    "agent/service/0?",
-    "agent/health/service/name/web?",
-    "agent/health/service/id/0?",
-];
+const LISTS: [&str; 2] = ["agent/services?", "agent/checks?"];
 
-/// What a read may add to its path. Each filter suits one of the lists.
+/// The reads that take no filter.
+const READS: [&str; 3] =
+    ["agent/service/0?", "agent/health/service/name/web?", "agent/health/service/id/0?"];
+
+/// What a list may add to its path. Each filter suits one of the lists.
 const PARAMETERS: [&str; 6] = [
     "",
     "",
@@ -70,7 +68,12 @@ impl Subject for LoneAgent {
                 ("PUT agent/check/update/service:0".to_owned(), update.to_string())
             }
             3 => (format!("PUT agent/service/deregister/{}", draw.below(40)), String::new()),
-            _ => (format!("GET {}{}", draw.pick(&READS), draw.pick(&PARAMETERS)), String::new()),
+            4 | 5 => {
+                (format!("GET {}{}", draw.pick(&LISTS), draw.pick(&PARAMETERS)), String::new())
+            }
+            _ => {
+                (format!("GET {}{}", draw.pick(&READS), draw.pick(&["", "pretty"])), String::new())
+            }
         };
         let (bytes, words) = (line.len() + body.len(), format!("{line} {body:.200}"));
         (request("", &line, body), bytes, words)
