@@ -120,6 +120,7 @@ jobs:
           - zookeeper_java
           - zookeeper_curator
           - kubernetes
+          - undelete
           - robustness
           - judge
           - upgrade

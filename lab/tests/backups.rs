@@ -22,7 +22,13 @@ fn scheduled(plan: Plan) -> Plan {
     plan.flag("backup-keep", 2).flag("backup-keep-daily", 0)
 }
 
-async fn start(plan: Plan) -> Cluster {
+/// With incremental backups in each second.
+pub(crate) fn continuous(plan: Plan) -> Plan {
+    let plan = plan.flag("backup-url", DIRECTORY).flag("backup-continuous", true);
+    plan.flag("backup-continuous-interval", "1s")
+}
+
+pub(crate) async fn start(plan: Plan) -> Cluster {
     let mut cluster = plan.prepare();
     std::fs::create_dir(cluster.home().join(DIRECTORY)).unwrap();
     cluster.begin().await;
@@ -44,12 +50,12 @@ fn backups(cluster: &Cluster) -> Vec<Value> {
     all.into_iter().filter(|backup| backup["state"] != "incomplete").collect()
 }
 
-async fn header(cluster: &Cluster) -> ResponseHeader {
+pub(crate) async fn header(cluster: &Cluster) -> ResponseHeader {
     until(async || cluster.client(0).status().await.ok()?.header).await
 }
 
 /// Writes a key, and waits until a backup holds it. Returns its revision.
-async fn put_and_back_up(cluster: &Cluster, member: usize, key: &str) -> i64 {
+pub(crate) async fn put_and_back_up(cluster: &Cluster, member: usize, key: &str) -> i64 {
     let revision = until(async || cluster.client(member).put_key(key, "1").await.ok()).await;
     until(async || {
         backups(cluster).pop().filter(|backup| backup["last_revision"].as_i64() >= Some(revision))
@@ -148,9 +154,7 @@ fn a_cluster_that_has_lost_all_disks_starts_from_its_newest_backup_with_new_revi
 #[test]
 fn continuous_backups_outlast_their_leader_and_undo_a_write_only_once() {
     run(LIMIT, async {
-        let plan = Plan::joining(3).flag("backup-url", DIRECTORY).flag("restore-from", DIRECTORY);
-        let plan = plan.flag("backup-continuous", true).flag("backup-continuous-interval", "1s");
-        let mut cluster = start(plan).await;
+        let mut cluster = start(continuous(Plan::joining(3)).flag("restore-from", DIRECTORY)).await;
         settled(&cluster, 3).await;
         put_and_back_up(&cluster, 0, "first").await;
         let leader = cluster.leader().await;
@@ -234,11 +238,12 @@ fn restores_and_forced_recoveries_in_quick_succession_use_no_revision_twice() {
 
         // None of these clusters reaches the directory with a backup of its own.
         for is_forced in [false, false, true, false] {
-            // The clock gains too little on a cluster that has lasted only for a moment.
-            tokio::time::sleep(Duration::from_secs(1)).await;
             if is_forced {
                 cluster.kill(0).await;
-                cluster.start_with(0, &["--backup-url=missing", "--force-new-cluster"]);
+                cluster.start_with(
+                    0,
+                    &["--backup-url=missing", "--force-new-cluster", "--ignore-backups"],
+                );
             } else {
                 lose_all_disks(&mut cluster).await;
                 cluster.start_with(0, &["--backup-url=missing"]);

@@ -919,12 +919,14 @@ fn force_new_cluster_acts_again_after_a_start_without_it() {
     run(LIMIT, async {
         let mut cluster = Plan::new(Program::Jangada, 1).start().await;
         let force: &[&str] = &["--force-new-cluster"];
-        for (flags, bumps) in [(force, 1), (force, 1), (&[], 1), (force, 2)] {
+        let mut last = cluster.client(0).put_key("key", "").await.unwrap();
+        for (flags, acts) in [(force, true), (force, false), (&[], false), (force, true)] {
             cluster.kill(0).await;
             cluster.start_with(0, flags);
             cluster.ready(0).await;
             let revision = cluster.client(0).put_key("key", "").await.unwrap();
-            assert_eq!(revision / 1_000_000_000, bumps);
+            assert_eq!(revision > last + 1, acts);
+            last = revision;
         }
     });
 }
@@ -933,21 +935,23 @@ fn force_new_cluster_acts_again_after_a_start_without_it() {
 fn a_forced_cluster_raises_the_revision_once_and_later_members_agree() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
-        let old = cluster.client(0).put_key("key", "old").await.expect("a healthy cluster");
+        cluster.client(0).put_key("key", "old").await.expect("a healthy cluster");
         cluster.terminate(0).await;
         let seen = until(async || cluster.client(1).put_key("key", "lost").await.ok()).await;
         for member in 1..3 {
             cluster.kill(member).await;
         }
-        let bumped = old + 1_000_000_000;
+        let mut revisions = Vec::new();
         // The flag stays in the configuration.
-        for writes in 1..3 {
+        for _ in 0..2 {
             cluster.start_with(0, &["--force-new-cluster"]);
             cluster.ready(0).await;
             let revision = cluster.client(0).put_key("new", "").await.expect("it serves alone");
-            assert_eq!(revision, bumped + writes);
+            revisions.push(revision);
             cluster.kill(0).await;
         }
+        let bumped = revisions[0] - 1;
+        assert!(bumped > seen && revisions[1] == bumped + 2, "{revisions:?}");
         cluster.start(0);
         cluster.ready(0).await;
         let joiner = cluster.lay_out();

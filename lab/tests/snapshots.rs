@@ -185,7 +185,7 @@ fn a_restored_cluster_is_not_taken_for_the_old_one() {
         let of_old = old.client(0).range(everything(0)).await.expect("it serves");
         assert_eq!(all.kvs, of_old.kvs, "every key is there as it was");
         let revision = all.header.expect("every answer has a header").revision;
-        assert_eq!(revision, newest + 1_000_000_000);
+        assert!(revision > newest + 1_000_000_000);
         let past = client.range(everything(newest)).await.expect_err("it is compacted");
         assert!(past.message().contains("compacted"), "{}", past.message());
         let added = new.lay_out();

@@ -19,7 +19,10 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Operate a cluster",
         &["status", "endpoint", "ui", "member", "move-leader", "alarm", "compact", "defrag"],
     ),
-    ("Back up and migrate", &["snapshot", "migrate", "make-mirror"]),
+    (
+        "Back up, recover and migrate",
+        &["snapshot", "undelete", "recover", "migrate", "make-mirror"],
+    ),
     ("Control access", &["cert", "auth", "user", "role"]),
     ("Diagnose problems", &["check", "log", "support"]),
     ("Simulate and benchmark (with the program jangada-lab)", &["sim", "play", "bench"]),

@@ -146,6 +146,8 @@ fn run_command(
         Command::User(user) => commands::user::run(client, user),
         Command::Role(role) => commands::role::run(client, role),
         Command::Snapshot(snapshot) => commands::snapshot::run(client, snapshot),
+        Command::Undelete(undelete) => commands::undelete::run(client, undelete),
+        Command::Recover(recover) => commands::recover::run(client, recover),
         Command::Migrate(migrate) => commands::migrate::run(client, migrate),
         Command::MakeMirror(mirror) => commands::mirror::run(client, mirror),
         Command::Endpoint(endpoint) => commands::endpoint::run(client, endpoint),

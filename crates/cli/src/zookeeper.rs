@@ -72,6 +72,7 @@ pub(crate) fn run(options: &ZooKeeper) -> Result<(), Failure> {
         return hand_back(&config);
     }
     config.force_new_cluster = options.force_new_cluster;
+    config.ignores_backups = options.ignore_backups;
     config.allows_unauthenticated_backup = options.allow_unauthenticated_backup;
     let location = options.restore_from.as_deref().map(Location::parse).transpose();
     config.restore_from =

@@ -51,7 +51,9 @@ pub use crate::machine::snapshot::{
     CHUNK_BYTES_MAX, Chunk, RESUME_BYTES_MAX, SnapshotError, SnapshotReader, SnapshotStage,
     SnapshotSupport, SnapshotView, StepResult,
 };
-pub use crate::machine::versions::{COMMAND_VERSION_MAX, FEATURE_LEVEL, Versions};
+pub use crate::machine::versions::{
+    COMMAND_VERSION_MAX, DATED_HISTORIES_LEVEL, FEATURE_LEVEL, Versions,
+};
 pub use crate::machine::{ApplyResult, BatchEnd, Placement, StateMachine};
 pub use crate::member::metadata::Quarantine;
 pub use crate::member::{

@@ -6,6 +6,7 @@
 //! 2. Every future completes within the request timeout. A front sets no timer of its own.
 
 use jangada_listen::ShutdownSignal;
+use jangada_raft::Term;
 
 use crate::errors::{MembershipError, RequestError};
 use crate::membership::{Change, Member, Rules};
@@ -67,6 +68,18 @@ pub struct Status {
 }
 
 impl Status {
+    /// The cluster ID that clients see, which changes with each forced recovery.
+    ///
+    /// Clients such as Patroni reject a member whose term is below the highest that they have seen
+    /// with the same ID. If a forced cluster is abandoned, the old one goes on in a far lower term.
+    /// Among members the ID stays, so that an old member which meets the forced one stops.
+    #[must_use]
+    pub fn client_cluster_id(&self) -> u64 {
+        let term = Term(self.term);
+        let is_forced = term.date_ms().is_some() && term.is_forced_since(Term(0));
+        if is_forced { self.cluster_id ^ term.history() } else { self.cluster_id }
+    }
+
     /// Whether this member knows a leader, and [can serve](Status::can_serve) with it. That is what
     /// clients mean when they ask for a leader.
     #[must_use]

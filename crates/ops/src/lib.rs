@@ -38,6 +38,7 @@ mod monitors;
 pub mod names;
 pub mod overview;
 pub mod prometheus;
+pub mod revisions;
 mod runtime;
 mod signals;
 mod slow;

@@ -41,7 +41,9 @@ pub fn add_names(text: &str) -> Option<String> {
     for piece in text.split_inclusive(is_boundary) {
         let word = piece.trim_end_matches(is_boundary);
         // Keeps the plain ID in a command that operators copy.
-        let is_plain = named.ends_with('(') || named.ends_with("jangada member remove ");
+        let is_plain = ["(", "jangada member remove ", "jangada member replace "]
+            .iter()
+            .any(|end| named.ends_with(end));
         let id = Some(word).filter(|word| DIGITS.contains(&word.len()) && !is_plain);
         let name = id.and_then(|id| names.get(&u64::from_str_radix(id, 16).ok()?));
         match name {

@@ -13,13 +13,6 @@ use std::collections::BTreeMap;
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Term(pub u64);
 
-/// The terms of one [history](Term::history). At an election a second, they last for 31 years, and
-/// a member that has missed three forced recoveries still accepts the term ([`TERM_JUMP_MAX`]).
-pub const HISTORY_TERMS: u64 = 1_000_000_000;
-
-/// The histories that a restore skips. The old cluster may have used them after the backup.
-const HISTORIES_PER_RESTORE: u64 = 1_000;
-
 /// How far a message's term may lie above the receiver's own. Terms rise at most once per election
 /// timeout, and pre-vote keeps members without a quorum from raising theirs. At ten elections a
 /// second, a member misses this many terms in 13 years.
@@ -43,43 +36,6 @@ pub struct Index(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeId(pub u64);
-
-// These methods are hidden because `jangada` re-exports `Term`, and they are no part of its API.
-impl Term {
-    /// The number of the *history* to which this term belongs. A cluster begins in history 0.
-    ///
-    /// A forced recovery gives up committed entries, so what held before it may no longer hold. It
-    /// therefore continues in the [next history](Term::next_history). Every entry and message has a
-    /// term, and so shows on which side of the recovery it was made.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn history(self) -> u64 {
-        self.0 / HISTORY_TERMS
-    }
-
-    /// The first term of the following history.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn next_history(self) -> Term {
-        Term((self.history() + 1).saturating_mul(HISTORY_TERMS))
-    }
-
-    /// The first term of a new cluster that begins with a backup from this term. `restores` counts
-    /// the restores since the backup, with this one.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn after_restores(self, restores: u64) -> Term {
-        let history = self.history() + restores * HISTORIES_PER_RESTORE;
-        Term(history.saturating_mul(HISTORY_TERMS))
-    }
-
-    /// The forced recoveries that lie before this term, modulo 1,000. A restore keeps that number.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn forced_recoveries(self) -> u64 {
-        self.history() % HISTORIES_PER_RESTORE
-    }
-}
 
 impl Index {
     /// The next index.
@@ -331,6 +287,9 @@ pub enum Input {
         /// The next leader. With `None`, the leader picks the voter that holds most of the log.
         to: Option<NodeId>,
     },
+    /// Continues in this term, as if a peer had shown it. A restored member begins its
+    /// [history](Term::history) that way. Ignored by a leader, and unless the term is higher.
+    RaiseTerm(Term),
     /// The member forgets its leader, and grants votes until it hears from it again. It starts no
     /// election.
     ForgetLeader,

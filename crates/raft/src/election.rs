@@ -78,6 +78,12 @@ impl Raft {
         self.reset_timer(Timer::Election, out);
     }
 
+    pub(crate) fn raise_term(&mut self, term: Term, out: &mut Vec<Output>) {
+        if self.term() < term && !matches!(self.role, Role::Leader(_)) {
+            self.become_follower(term, None, out);
+        }
+    }
+
     pub(crate) fn fast_election_timeout(&mut self, out: &mut Vec<Output>) {
         let Some(election) =
             self.fast_election().filter(|election| election.attempt == Attempt::Scheduled)

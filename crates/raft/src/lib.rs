@@ -196,8 +196,10 @@ mod raft;
 
 mod canonical;
 mod display;
+mod history;
 
 pub use contract::*;
+pub use history::{CALENDAR_EPOCH_MS, RESTORED_INDEX_STEP};
 pub use joint::{ADDRESS_BYTES_MAX, MEMBER_ADDRESSES_MAX, MEMBERS_MAX, VOTERS_MAX};
 pub use quorum::VoteResult;
 pub use raft::Raft;

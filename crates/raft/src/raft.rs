@@ -133,7 +133,7 @@ impl Raft {
         };
         let distance = TERM_JUMP_MAX << failed_campaigns.saturating_sub(FAILED_CAMPAIGNS_USUAL);
         let far = term.saturating_add(distance).min(LEADERLESS_TERM_MAX.0);
-        Term(term.saturating_add(TERM_JUMP_MAX).max(far))
+        self.term().plausible_max().max(Term(far))
     }
 
     /// `votedFor` in the current term; perhaps not durable yet.

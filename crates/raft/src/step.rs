@@ -39,6 +39,7 @@ impl Raft {
                 self.force(after, learners, addresses, out);
             }
             Input::TransferLeadership { to } => self.transfer_leadership(to, out),
+            Input::RaiseTerm(term) => self.raise_term(term, out),
             Input::ForgetLeader => self.forget_leader(out),
             Input::StepDown => self.step_down(out),
             Input::StartRecovery(nonce) => self.start_recovery(nonce, out),

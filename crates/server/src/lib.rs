@@ -6,4 +6,7 @@ pub mod config;
 pub mod etcd_file;
 mod member;
 
-pub use member::{InitOffer, Restoration, Restored, RunError, has_data, read_secret, restore, run};
+pub use member::{
+    FormerMember, InitOffer, Restoration, Restored, RunError, StoppedMember, has_data, read_secret,
+    restore, run,
+};

@@ -38,6 +38,7 @@ pub(crate) fn adopt(
 ) -> Directory {
     let mut missed: BTreeMap<ShardId, Vec<Descriptor>> = BTreeMap::new();
     for range in ranges {
+        copy.raise_epoch(range.header.epoch);
         if is_missed(&copy, &range) {
             missed.entry(range.header.shard).or_default().push(range);
         }

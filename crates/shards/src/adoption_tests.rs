@@ -118,7 +118,8 @@ fn a_forced_directory_is_frozen_until_its_adoption_and_then_repeats_no_id() {
     let (mut forced, mut lost) = (Directory::default(), Directory::default());
     let mut far_ahead = Context::new(Index(1), SystemTime::UNIX_EPOCH);
     far_ahead.time += std::time::Duration::from_secs(1 << 40);
-    let Outcome::Epoch(missed) = lost.apply(Change::NextEpoch, &far_ahead) else { panic!() };
+    let reserve = || Change::Reserve("a".into());
+    let Outcome::Reserved(missed) = lost.apply(reserve(), &far_ahead) else { panic!() };
 
     let term = Term(1).next_history();
     assert_eq!(apply(&mut forced, term, Change::NextEpoch), Outcome::Frozen);
@@ -128,7 +129,7 @@ fn a_forced_directory_is_frozen_until_its_adoption_and_then_repeats_no_id() {
     assert_eq!(apply(&mut forced, term, adoption(2)), Outcome::Frozen);
     assert_eq!(apply(&mut forced, term, adoption(1)), Outcome::Done);
     assert_eq!(apply(&mut forced, term, adoption(1)), Outcome::Refused);
-    let Outcome::Epoch(next) = apply(&mut forced, term, Change::NextEpoch) else { panic!() };
+    let Outcome::Reserved(next) = apply(&mut forced, term, reserve()) else { panic!() };
     assert!(next > missed);
 }
 
@@ -141,4 +142,41 @@ fn a_deleted_shard_keeps_its_name_until_its_ranges_are_sealed() {
     report_and_end_round(&mut directory, range.clone());
     assert!(directory.shards.contains_key("acme"), "clients with old routes can still use it");
     delete(&mut directory, &range);
+}
+
+#[test]
+fn after_a_forced_recovery_the_ids_jump_but_the_epochs_follow_the_clock() {
+    let mut copy = Directory::default();
+    let range = create(&mut copy, "a");
+    let mut forced = adopt(copy.clone(), 1, BTreeMap::new(), Vec::new());
+    assert!(forced.last_id > range.group.0 + (1 << 50));
+    assert_eq!(forced.epoch(), copy.epoch());
+
+    let term = Term(0).next_history();
+    assert_eq!(
+        apply(&mut forced, term, Change::EpochAbove(1 << 60)),
+        Outcome::Epoch((1 << 60) + 1)
+    );
+    let next = apply(&mut forced, term, Change::NextEpoch);
+    assert!(matches!(next, Outcome::Epoch(epoch) if epoch > (1 << 60) + 1));
+}
+
+#[test]
+fn a_restore_ends_the_creations_of_its_name_and_admits_no_other() {
+    let mut directory = Directory::default();
+    let rival = begin(&mut directory, "a");
+    let mut change = |change| apply(&mut directory, Term(1), change);
+    assert!(matches!(change(Change::ReserveRestore("a".into())), Outcome::Reserved(_)));
+    assert_eq!(change(Change::Ready(Box::new(rival))), Outcome::Refused);
+    assert_eq!(change(Change::Reserve("a".into())), Outcome::Refused);
+    assert!(matches!(change(Change::Reserve("b".into())), Outcome::Reserved(_)));
+}
+
+#[test]
+fn a_creation_may_use_any_host_until_its_range_is_ready() {
+    let mut directory = Directory::default();
+    let range = begin(&mut directory, "a");
+    assert_eq!(directory.new_groups_on(NodeId(9)), [range.group].into());
+    apply(&mut directory, Term(1), Change::Ready(Box::new(range)));
+    assert_eq!(directory.new_groups_on(NodeId(9)), [].into());
 }

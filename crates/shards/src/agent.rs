@@ -335,7 +335,7 @@ impl<S: Shard> Agent<S> {
         } else if leads && is_deleting && is_unsealed {
             self.change_header(group, RangeCommand::Seal);
         } else if leads && is_unpublished && entry.is_some() {
-            self.change_header(group, RangeCommand::Publish(directory.last_id));
+            self.change_header(group, RangeCommand::Publish(directory.epoch()));
         } else if leads
             && !is_deleting
             && let Some(action) = entry.and_then(|entry| entry.action.clone())

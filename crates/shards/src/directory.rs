@@ -47,6 +47,9 @@ const ATTEMPTS_MAX: usize = 1024;
 /// 142 years from 1970. All IDs of a later history are higher, whatever the earlier one gave out.
 const HISTORY_IDS: u64 = 1 << 52;
 
+/// The first version of commands with restores, and with epochs that do not follow the IDs' jumps.
+pub(crate) const RESTORES_VERSION: u16 = 2;
+
 /// The shards and hosts of the cluster.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Directory {
@@ -67,6 +70,14 @@ pub struct Directory {
     pub(crate) last_id: u64,
     /// The first such ID, by which clients tell this cluster from others.
     pub(crate) cluster: Option<u64>,
+    /// What turns an ID into an [epoch](Directory::epoch), by a wrapping addition.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) epoch_offset: u64,
+}
+
+/// Leaves a field out of the encoding, which earlier versions then read unchanged.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// A shard that exists.
@@ -84,6 +95,10 @@ pub struct ShardEntry {
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Creation {
     name: String,
+    /// Whether an operator restores it. It then takes no empty range, and has no rival but another
+    /// restore.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_restore: bool,
     renewed_in: u64,
     /// The groups that may have been started for it.
     groups: BTreeSet<GroupId>,
@@ -131,10 +146,13 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Whether the range has a replica on `host`, or its action is about to put one there.
-    pub(crate) fn uses_host(&self, host: NodeId) -> bool {
+    /// Whether the range has a replica on `host`, or may be about to get one in this `round`. A
+    /// move that was given up may still take effect, which only the next reports show.
+    pub(crate) fn uses_host(&self, host: NodeId, round: u64) -> bool {
         let planned = self.action.as_ref().map(Action::hosts).unwrap_or_default();
-        self.range.hosts.contains(&host) || planned.contains(&host)
+        let may_move = self.range.is_moving || round < self.changed_in + SILENT_AFTER_ROUNDS;
+        let is_abandoned = self.avoided == Some(host) && may_move;
+        self.range.hosts.contains(&host) || planned.contains(&host) || is_abandoned
     }
 }
 
@@ -264,6 +282,10 @@ pub enum Change {
     NextEpoch,
     /// Replaces a frozen directory by this one, which belongs to the present history.
     Adopt(Box<Directory>),
+    /// Begins the restore of a shard with this name, and ends the creations of an empty one.
+    ReserveRestore(String),
+    /// Gives out an epoch above this one, which a backup or a forced range has.
+    EpochAbove(u64),
 }
 
 /// The reply to a [`Change`].
@@ -289,6 +311,8 @@ impl StateMachine for Directory {
     type Command = Change;
     type Reply = Outcome;
 
+    const COMMAND_VERSION: u16 = RESTORES_VERSION;
+
     fn apply(&mut self, change: Change, context: &Context) -> Outcome {
         let outcome = match change {
             _ if self.is_valid_in(context.term) => self.change(change, context),
@@ -300,6 +324,14 @@ impl StateMachine for Directory {
         };
         self.applied = context.index;
         outcome.unwrap_or(Outcome::Refused)
+    }
+
+    fn command_version(change: &Change) -> u16 {
+        match change {
+            Change::ReserveRestore(_) | Change::EpochAbove(_) => RESTORES_VERSION,
+            Change::Adopt(adopted) if adopted.epoch_offset != 0 => RESTORES_VERSION,
+            _ => 1,
+        }
     }
 
     /// Without reports, plans and deletions, nothing could leave a full disk.
@@ -322,11 +354,37 @@ impl Directory {
     }
 
     /// Continues in a later history. The creations in progress end, and all IDs of the earlier
-    /// histories count as given out (invariant 1).
+    /// histories count as given out (invariant 1). The epochs do not follow that jump.
     pub(crate) fn begin_history(&mut self, history: u64) {
+        let first_id = self.first_id();
         self.history = history;
-        self.last_id = self.last_id.max(self.first_id());
+        let jump = self.first_id().saturating_sub(first_id);
+        self.last_id += jump;
+        self.epoch_offset = self.epoch_offset.wrapping_sub(jump);
         self.creations.clear();
+    }
+
+    /// The newest epoch of fencing tokens. Epochs rise with the IDs, and so follow the time in
+    /// microseconds. Thus a shard that is restored into another cluster gets a higher one too.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.last_id.wrapping_add(self.epoch_offset)
+    }
+
+    /// Makes the newest epoch at least `floor`, which shows that a clock is or was wrong.
+    pub(crate) fn raise_epoch(&mut self, floor: u64) {
+        self.epoch_offset = self.epoch_offset.wrapping_add(floor.saturating_sub(self.epoch()));
+    }
+
+    /// The groups of creations that have a replica on `host`, or may get one.
+    pub(crate) fn new_groups_on(&self, host: NodeId) -> BTreeSet<GroupId> {
+        let mut groups = BTreeSet::new();
+        for creation in self.creations.values() {
+            groups.extend(&creation.groups);
+            for range in creation.ready.values().filter(|range| !range.hosts.contains(&host)) {
+                groups.remove(&range.group);
+            }
+        }
+        groups
     }
 
     /// Whether a group belongs to no shard, and never will. `header` is what any of its replicas
@@ -416,7 +474,13 @@ impl Directory {
     fn change(&mut self, change: Change, context: &Context) -> Option<Outcome> {
         let round = self.round;
         match change {
-            Change::Reserve(name) => return self.reserve(name, context),
+            Change::Reserve(name) => {
+                return self.reserve(Creation { name, ..Creation::default() }, context);
+            }
+            Change::ReserveRestore(name) => {
+                let restore = Creation { name, is_restore: true, ..Creation::default() };
+                return self.reserve(restore, context);
+            }
             Change::Renew(shard) => self.creations.get_mut(&shard)?.renewed_in = round,
             Change::AddGroup(shard) => {
                 let group = GroupId(self.next_id(context));
@@ -468,7 +532,8 @@ impl Directory {
                 self.hosts.entry(id).or_default().is_draining = true;
             }
             Change::Undrain(id) => self.hosts.get_mut(&id)?.is_draining = false,
-            Change::NextEpoch => return Some(Outcome::Epoch(self.next_id(context))),
+            Change::NextEpoch => return Some(self.epoch_above(0, context)),
+            Change::EpochAbove(floor) => return Some(self.epoch_above(floor, context)),
             // Another call has completed the adoption.
             Change::Adopt(_) => return None,
         }
@@ -503,15 +568,29 @@ impl Directory {
         self.history.saturating_mul(HISTORY_IDS).min(GroupId::DRAWN_MIN.0 / 2)
     }
 
-    fn reserve(&mut self, name: String, context: &Context) -> Option<Outcome> {
-        if let Some(shard) = self.shards.get(&name) {
+    fn epoch_above(&mut self, floor: u64, context: &Context) -> Outcome {
+        self.next_id(context);
+        self.raise_epoch(floor.saturating_add(1));
+        Outcome::Epoch(self.epoch())
+    }
+
+    fn reserve(&mut self, creation: Creation, context: &Context) -> Option<Outcome> {
+        if let Some(shard) = self.shards.get(&creation.name) {
             return (!shard.is_deleting).then_some(Outcome::Exists(shard.id));
         }
-        if self.creations.len() >= CREATIONS_MAX {
+
+        // An application that creates its shards on demand would otherwise beat the restore.
+        let is_rival = |other: &Creation| {
+            other.name == creation.name && other.is_restore != creation.is_restore
+        };
+        if creation.is_restore {
+            self.creations.retain(|_, other| !is_rival(other));
+        }
+        if self.creations.len() >= CREATIONS_MAX || self.creations.values().any(is_rival) {
             return None;
         }
         let id = ShardId(self.next_id(context));
-        self.creations.insert(id, Creation { name, renewed_in: self.round, ..Creation::default() });
+        self.creations.insert(id, Creation { renewed_in: self.round, ..creation });
         Some(Outcome::Reserved(id))
     }
 

@@ -107,6 +107,11 @@ pub(crate) fn calls() -> Vec<(AccessRole, Call)> {
         (AccessRole::Host, Call::Announce(host, "127.0.0.1:1".to_owned())),
         (AccessRole::Host, Call::Steps(steps.map(|step| (group, step)).into())),
         (AccessRole::Host, Call::ForceDirectory(force)),
+        (AccessRole::Operator, Call::ReserveRestore(name())),
+        (
+            AccessRole::Operator,
+            Call::ForceRangesWith(vec![], vec![(host, "127.0.0.1:1".to_owned())]),
+        ),
     ]
 }
 

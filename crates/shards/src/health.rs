@@ -247,7 +247,13 @@ impl Health {
             for range in ranges {
                 let mut add =
                     |what| problems.push(format!("range {} of {name:?} {what}", range.group));
-                if range.leader.is_none() {
+                if range.replicas.iter().all(|replica| replica.state.is_none()) {
+                    add(format!(
+                        "has no replica on any host that answers; if its hosts are lost, so are \
+                         the keys {:?}, and the shard must be restored from a backup",
+                        range.span
+                    ));
+                } else if range.leader.is_none() {
                     add("has no leader".to_owned());
                 }
                 if range.replicas.len() < replicas {

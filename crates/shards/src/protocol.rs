@@ -88,6 +88,10 @@ pub(crate) enum Call {
     Steps(Vec<(GroupId, Step)>),
     /// Makes the host the only voter of the directory.
     ForceDirectory(DirectoryForce),
+    /// As `Reserve`, for a shard that is made from a backup.
+    ReserveRestore(String),
+    /// As `ForceRanges`, with all hosts that remain and their addresses for clients.
+    ForceRangesWith(Vec<NodeId>, Vec<(NodeId, String)>),
 }
 
 /// An encoded command or query with its version. An older host would drop the fields that it does

@@ -66,6 +66,9 @@ pub(crate) struct Inventory {
     pub(crate) replicas: Vec<Replica>,
     /// The hosts to which it is connected.
     pub(crate) connected: Vec<NodeId>,
+    /// Whether it has followed a leader of the directory since its start.
+    #[serde(default)]
+    pub(crate) has_heard_leader: bool,
     /// Its copy of the directory, if that was asked for and is newer.
     pub(crate) copy: Option<Directory>,
 }
@@ -259,6 +262,11 @@ impl Survey {
             self.compare_with_directory(&groups, &mut plan);
         }
         plan
+    }
+
+    /// Whether the surveyed hosts know all others. Those that were down may have missed new ones.
+    pub(crate) fn knows_hosts(&self) -> bool {
+        self.is_current || self.hosts.values().any(|inventory| inventory.has_heard_leader)
     }
 
     /// The groups that have a leader, as their leaders have described them.

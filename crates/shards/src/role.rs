@@ -90,7 +90,9 @@ impl AccessRole {
             | Call::Drain(_)
             | Call::Undrain(_)
             | Call::RemoveHost(_)
-            | Call::ForceRanges(_) => AccessRole::Operator,
+            | Call::ReserveRestore(_)
+            | Call::ForceRanges(_)
+            | Call::ForceRangesWith(..) => AccessRole::Operator,
             // What hosts ask of each other, for the health and for a forced recovery.
             Call::Replicas
             | Call::Inventory(_)

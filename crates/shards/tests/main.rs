@@ -158,7 +158,10 @@ async fn the_last_of_three_hosts_restarts_shows_the_trouble_and_brings_the_clust
     let is_missing = |error: &Error| matches!(error, Error::HostMissing(NodeId(4), _));
     assert_force_is_refused(&client, [1, 2], is_missing).await;
     let client = client.with_timeout(Duration::from_secs(300));
-    assert_eq!(client.force_ranges(&[1, 2, 4].map(NodeId)).await?, []);
+    let lost = [1, 2, 4].map(NodeId);
+    let refusal = client.force_ranges(&lost).await.expect_err("it may have missed hosts");
+    assert!(refusal.to_string().contains("force_ranges_with"), "{refusal}");
+    assert_eq!(client.force_ranges_with(&lost, &[(last, cluster.address(last))]).await?, []);
     assert_eq!(client.propose("acme", add("x", 1)).await?, 2);
     let problems = client.health().await?.problems.join("\n");
     assert!(problems.contains("one more host would stop the shard directory"), "{problems}");

@@ -22,21 +22,3 @@ mutants:
   - file: crates/shards/src/net/front.rs
     before: role_of(client.transport, name.as_deref())
     after: role_of(client.transport, client.common_name.as_deref())
-
-- name: name_is_free_before_its_shard_is_sealed
-  bug: A deletion succeeds while clients with old routes can still use the shard
-  find: "cargo test --workspace --lib adoption::"
-  prints: a_deleted_shard_keeps_its_name_until_its_ranges_are_sealed ... FAILED
-  edits:
-  - file: crates/shards/src/directory.rs
-    before: covers_all_keys(sealed)
-    after: covers_all_keys(sealed) || true
-
-- name: forced_directory_adopts_nothing
-  bug: A shard that a forced directory has missed counts as garbage, although it has its majority
-  find: "cargo test --workspace --lib adoption::"
-  prints: a_missed_shard_is_adopted_only_if_it_was_published ... FAILED
-  edits:
-  - file: crates/shards/src/adoption.rs
-    before: "!header.belongs_to(*group)"
-    after: "!header.belongs_to(*group) || true"

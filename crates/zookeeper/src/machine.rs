@@ -54,6 +54,10 @@ impl StateMachine for Machine {
         });
     }
 
+    fn begin_history(&mut self, date_ms: u64) {
+        self.service.with(|service| service.begin_history(date_ms));
+    }
+
     fn is_essential(&self, _version: u16, command: &[u8]) -> bool {
         Command::decode(command).is_ok_and(|command| command.is_essential())
     }

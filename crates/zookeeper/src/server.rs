@@ -23,9 +23,10 @@ use jangada::raw::{self, Opened};
 use jangada_listen::{ConnectionSlot, Limiter, Limits, Security, Server, ShutdownSignal};
 use jangada_net::{ConnectionClass, Peer, PeerListener};
 use jangada_ops::audit::AuditLog;
-use jangada_ops::backup::BackupWitness;
+use jangada_ops::backup::{BackupWitness, Survivor};
 use jangada_ops::joining::{ExitCause, IfRemoved, LocalData, Source, answer_init_file};
 use jangada_ops::life_cycle::{self, Ending, Found, Phase};
+use jangada_ops::revisions::RevisionScale;
 use jangada_ops::{
     LeaderCallRouter, LocalMember, LocalMemberOptions, Metrics, Monitored, Signals, Spawn, Startup,
     TokioRuntime, cluster_tasks,
@@ -433,6 +434,13 @@ fn open(
         None => node.transport = Some(Box::new(NoPeers)),
     }
     node.force_new_cluster = config.force_new_cluster;
+    if let Some(backup) = config.backup.as_ref().filter(|_| config.force_new_cluster) {
+        let repositories = vec![first_tree::repository(config, &backup.location)?];
+        let advice = "move the folder member of dataDir away, and start with --restore-from";
+        let advice = (!config.ignores_backups).then(|| advice.to_owned());
+        let survivor = Survivor { cluster: node.cluster, ..Survivor::default() };
+        node.force_check = Some(survivor.force_check(repositories, RevisionScale::ZXIDS, advice));
+    }
     node.options.election_timeout_us =
         u64::try_from(config.election_timeout.as_micros()).unwrap_or(u64::MAX);
     node.options.heartbeat_interval_us = node.options.election_timeout_us / HEARTBEATS;

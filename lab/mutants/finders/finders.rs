@@ -193,6 +193,7 @@ fn sharded_histories(states: &mut u64) -> Option<String> {
         sharded::forced_range_takes_back_the_keys_of_a_lost_half,
         sharded::the_most_complete_replica_is_forced,
         sharded::backup_from_a_replica_that_lags_has_the_newest_write,
+        sharded::deletion_waits_for_a_range_without_a_quorum,
         sharded::range_that_returns_serves_only_before_its_deletion_ends,
         sharded::backup_that_meets_a_split_on_the_worker_fails,
         sharded::learner_of_a_deposed_leader_goes_with_its_group,

@@ -144,7 +144,7 @@ impl Bucket for Route {
         produce(&mut content)?;
         let mut store = self.request()?;
         if store.quota.is_some_and(|quota| store.bytes() + content.len() > quota) {
-            return Err(io::Error::other("the bucket is full"));
+            return Err(io::Error::new(io::ErrorKind::StorageFull, "the bucket is full"));
         }
 
         tracing::info!("uploads {name}");

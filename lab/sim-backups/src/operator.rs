@@ -9,8 +9,9 @@ use bytes::Bytes;
 use jangada_kv::Command;
 use jangada_ops::backup::{
     BackupError, BackupFigures, BackupKind, BackupName, BackupSettings, Moment, Retention,
-    TestOutcome, revision_limit,
+    Survivor, TestOutcome,
 };
+use jangada_ops::revisions::{RevisionScale, date_of};
 use jangada_sim::SimDisk;
 use jangada_sim::run::tasks::Judge;
 use jangada_sim::runtime::executor::{
@@ -33,10 +34,6 @@ const LOCK_US: (u64, u64) = (20_000_000, 120_000_000);
 
 /// By how much clocks are wrong.
 const SKEWS_MS: [i64; 5] = [0, 5_000, -3_600_000, 86_400_000, -200_000_000];
-
-/// How far a restore or a forced recovery raises the revision, unless the clock shows that less
-/// suffices.
-const REVISION_BUMP: u64 = 1_000_000_000;
 
 /// The least time between the loss of a cluster and the start of its successor.
 const RECOVERY_TIME: Duration = Duration::from_secs(1);
@@ -406,18 +403,46 @@ impl Operator {
         }
         self.note("forced clusters");
         old.stop();
+        self.compare_a_survivor(&old);
         self.remember_revisions_of(&old);
         self.bucket().store().is_down = true;
         sleep(RECOVERY_TIME).await;
 
-        let limit = revision_limit(unix_ms(now_us()));
-        let bump = Command::BumpRevision { amount: REVISION_BUMP, limit };
+        let known = old.contents().revision;
+        let amount = RevisionScale::STORE.first_revision(known, date_of(unix_ms(now_us()))) - known;
+        let bump = Command::BumpRevision { amount, limit: 0 };
         let length = old.history.borrow().len() as u64;
         self.clusters.push(old.set_back(length, Some(&bump)));
         sleep_between(STEP_US).await;
         self.production().stop();
         self.bucket().store().is_down = false;
         self.lose_all_disks().await;
+    }
+
+    /// Checks that a member which lags behind the backups would not be forced.
+    fn compare_a_survivor(&self, old: &Cluster) {
+        let length = old.history.borrow().len() as u64;
+        let last = length - between((0, 40.min(length - 1)));
+        let lagging = old.set_back(last, None);
+        lagging.stop();
+        let time_ms = unix_ms(old.history.borrow()[last as usize - 1].0);
+        let survivor =
+            Survivor { cluster: old.id, lineage: lagging.lineage(), last: Some(last), time_ms };
+
+        let drill = self.drill();
+        let compared = survivor.compare(&drill.bucket.repository(None, drill.key.clone()));
+        let is_forced = compared
+            .as_ref()
+            .is_ok_and(|compared| compared.newer.is_none() && !compared.lacks_known);
+        let (own, stored) = (lagging.contents().revision, drill.restore_newest());
+        let loses =
+            stored.is_ok_and(|fetched| fetched.contents.revision > own) && !old.was_set_back;
+        let seen = || format!("{survivor:?} has the revision {own}, and finds {compared:?}");
+        self.judge.require(
+            !(is_forced && loses),
+            "a forced recovery loses no backed-up write",
+            seen,
+        );
     }
 
     /// With wrong clocks, a restore can know only of the clusters that have a backup.
@@ -440,7 +465,8 @@ impl Operator {
         sleep(RECOVERY_TIME).await;
 
         let clock_ms = unix_ms(now_us()).saturating_add_signed(self.skew_ms());
-        let revision = fetched.plan.fresh_revision(REVISION_BUMP, clock_ms);
+        let known = fetched.contents.revision.max(fetched.plan.revision_min(clock_ms));
+        let revision = RevisionScale::STORE.first_revision(known, date_of(clock_ms));
         self.judge.require(revision > self.revision_max, "no revision is used twice", || {
             format!("a cluster begins at {revision}, and one had {}", self.revision_max)
         });

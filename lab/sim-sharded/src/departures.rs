@@ -19,7 +19,7 @@ use crate::machine::Observed;
 use crate::model::{Existence, SHARDS};
 use crate::network::address_of;
 use crate::operator::{ABANDONED, REPLICAS};
-use crate::process::{Death, Server};
+use crate::process::Death;
 use crate::world::{Event, World};
 
 /// The pause before the operator repeats a call.
@@ -158,7 +158,7 @@ impl World {
 
     /// Whether the directory keeps its quorum without these hosts, in every configuration that any
     /// host has been seen with.
-    fn directory_outlasts(&self, hosts: &[NodeId]) -> bool {
+    pub(crate) fn directory_outlasts(&self, hosts: &[NodeId]) -> bool {
         let remains = |host: NodeId| !hosts.contains(&host) && !self.servers[host].is_gone;
         let mut known = self.servers.iter().map(|server| &server.root_configuration);
         known.all(|own| {
@@ -226,32 +226,24 @@ impl World {
         }
         let (client, hosts, changes) =
             (self.operators_client(), self.leaving.clone(), self.changes);
-        let forcing = async move { client.force_ranges(&hosts).await };
+        let remaining = self.remaining_hosts();
+        let forcing = async move { client.force_ranges_with(&hosts, &remaining).await };
         self.spawn(OUTSIDE, forcing, move |world, forced| {
             world.journal.note(Subject::default(), format_args!("ranges are forced: {forced:?}"));
             match forced {
                 Ok(lost) => world.clean_up_after_force(&lost, changes),
-                Err(error) => {
-                    world.give_up_unknown_host(&error);
-                    world.repeat_departure(Some(error));
-                }
+                Err(error) => world.repeat_departure(Some(error)),
             }
         });
     }
 
-    /// Stops a host of which no other knows where it serves, and names it as lost, as the error
-    /// says. That host joined just before the directory was lost.
-    fn give_up_unknown_host(&mut self, error: &Error) {
-        let Error::HostMissing(host, _) = error else { return };
-        let has_reported = |server: &Server| server.saved.report_of(*host).is_some();
-        if !self.leaving.contains(host) && !self.servers.iter().any(has_reported) {
-            self.journal.count("hosts given up");
-            self.lose(&[*host]);
-            if *host == self.setup.survivor {
-                let remaining = self.servers.iter().find(|server| !server.is_gone);
-                self.setup.survivor = remaining.expect("a host has answered the operator").id;
-            }
-        }
+    /// The hosts that the operator has added and not lost, with their addresses for clients.
+    pub(crate) fn remaining_hosts(&self) -> Vec<(NodeId, String)> {
+        let is_member = |host| {
+            self.servers.iter().any(|it| !it.is_gone && it.root_configuration.is_member(host))
+        };
+        let remaining = self.servers.iter().filter(|it| !it.is_gone && is_member(it.id));
+        remaining.map(|server| (server.id, server.id.to_string())).collect()
     }
 
     /// Deletes the shards that have lost keys or are excused, and then removes the lost hosts.

@@ -56,7 +56,8 @@ impl World {
     }
 
     pub(crate) fn check_version(&mut self, group: GroupId, version: u16) {
-        if version > self.common_version {
+        // The shard directory has its own versions, and all hosts have the same.
+        if group != GroupId::ROOT && version > self.common_version {
             let seen = format!("it has the version {version}");
             self.checker.fail(Some(group), "no group rises above what every host supports", seen);
         }

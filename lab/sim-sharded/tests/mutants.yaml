@@ -259,8 +259,8 @@ mutants:
   prints: is applied again
   edits:
   - file: crates/jangada/src/typed/sessions/row.rs
-    before: self.term.forced_recoveries() != now.term.forced_recoveries()
-    after: self.term.forced_recoveries() != now.term.forced_recoveries() && false
+    before: now.term.is_forced_since(self.term)
+    after: now.term.is_forced_since(self.term) && false
 
 - name: forced_range_resumes_in_its_old_epoch
   bug: A forced range gives out the fencing tokens of the commands that it has lost
@@ -278,8 +278,11 @@ mutants:
   prints: fencing tokens of a key only rise
   edits:
   - file: crates/shards/src/router/shards.rs
-    before: (Some(group), group.0)
-    after: (Some(group), 0)
+    before: (choose(own, group, &all, replicas), own.epoch())
+    after: (choose(own, group, &all, replicas), 0)
+  - file: crates/shards/src/router/shards.rs
+    before: "*it >= header.epoch"
+    after: "*it >= header.epoch && false"
   - file: crates/shards/src/range.rs
     before: epoch.max(own.epoch)
     after: epoch.min(own.epoch)
@@ -310,3 +313,20 @@ mutants:
   - file: crates/shards/src/agent.rs
     before: self.move_votes();
     after: ""
+
+- name: name_is_free_before_its_shard_is_sealed
+  bug: A deletion succeeds while clients with old routes can still use the shard
+  finders: [sharded histories]
+  prints: a deletion waits for a lost majority
+  edits:
+  - file: crates/shards/src/directory.rs
+    before: covers_all_keys(sealed)
+    after: covers_all_keys(sealed) || true
+
+- name: forced_directory_adopts_nothing
+  bug: A shard that a forced directory has missed counts as garbage, although it has its majority
+  finders: [sharded histories]
+  edits:
+  - file: crates/shards/src/adoption.rs
+    before: "!header.belongs_to(*group)"
+    after: "!header.belongs_to(*group) || true"

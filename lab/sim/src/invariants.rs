@@ -376,7 +376,7 @@ impl Invariants {
 
     /// The state of a cluster that was restored from a backup, which its first entry represents.
     pub(crate) fn restored(members: &[NodeId], configuration: Configuration) -> Invariants {
-        let first = LogId { index: Index(1), term: Term(1) };
+        let first = LogId { index: Index(1), term: Term(1).after_restore(Some(0)) };
         let hard_state = HardState { term: first.term, vote: None };
         let known = Known {
             durable: Durable { hard_state, last: first },

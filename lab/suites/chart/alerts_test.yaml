@@ -30,6 +30,7 @@ tests:
       - {series: 'jangada_backup_wrong_key{job="jangada"}', values: 1x60}
       - {series: 'jangada_backup_damages_total{job="jangada"}', values: 0x20 1x40}
       - {series: 'jangada_backup_foreign_objects{job="jangada"}', values: 2x60}
+      - {series: 'jangada_backup_versions_kept{job="jangada"}', values: 1x60}
       - {series: 'jangada_backup_restore_test_skipped{job="jangada"}', values: 1x60}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
@@ -46,6 +47,7 @@ tests:
           - {labels: '{alertname="JangadaBackupKeyWrong"}', value: 1}
           - {labels: '{alertname="JangadaBackupDamaged"}', value: 1}
           - {labels: '{alertname="JangadaBackupObjectsForeign"}', value: 1}
+          - {labels: '{alertname="JangadaBackupVersionsKept"}', value: 1}
           - {labels: '{alertname="JangadaRestoreUntested"}', value: 1}
 
   - name: a cluster is bootstrapped, and meets another

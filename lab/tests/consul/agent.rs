@@ -127,6 +127,31 @@ fn a_blocking_query_follows_its_agent_away_from_a_paused_member() {
     });
 }
 
+#[test]
+fn an_agent_follows_a_restore_of_its_cluster_but_no_stranger_at_the_same_address() {
+    run(LIMIT, async {
+        let (mut cluster, members) = start(Plan::new(Program::Jangada, 1)).await;
+        let listen = format!("--listen-consul-urls={}", members[0].url);
+        let (mut process, agent) = start_agent(&cluster, &members, "--data-dir=a").await;
+        agent.put("kv/database", 1).await;
+        cluster.output("snapshot save backup.db").unwrap();
+
+        // The stranger has the same flags, and so even the same cluster ID.
+        cluster.wipe(0).await;
+        cluster.start_with(0, &[&listen]);
+        process.logged("an unrelated cluster").await;
+        assert_ne!(agent.ask("PUT", "kv/password", 2).await.status, 200);
+        assert_eq!(members[0].ask("GET", "kv/password", "").await.status, 404);
+
+        cluster.wipe(0).await;
+        let flags = cluster.restore_flags(0).join(" ");
+        cluster.output(&format!("snapshot restore backup.db {flags}")).unwrap();
+        cluster.start_with(0, &[&listen]);
+        until(async || (agent.ask("GET", "kv/database", "").await.status == 200).then_some(()))
+            .await;
+    });
+}
+
 /// Patroni always sets `EnableTagOverride`, and registers again with its new role as a tag.
 #[test]
 fn overridden_tags_stay_until_the_service_registers_others() {

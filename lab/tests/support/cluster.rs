@@ -304,6 +304,14 @@ impl Cluster {
         command
     }
 
+    /// Runs such a command for the first member. Returns its output, or else its error.
+    pub(crate) fn output(&self, line: &str) -> Result<String, String> {
+        let words: Vec<_> = line.split(' ').collect();
+        let done = self.jangada(0, &words).output().expect("the program runs");
+        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+        if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
+    }
+
     pub(crate) async fn start_all(&mut self) {
         for member in 0..self.members.len() {
             self.start(member);

@@ -151,6 +151,15 @@ groups:
         annotations:
           summary: "Somebody without the key has written to the backups of {{ $labels.job }}."
           description: Such objects can stop a restore. 'jangada snapshot list' names them.
+      - alert: JangadaBackupVersionsKept
+        expr: max by (namespace, job) (jangada_backup_versions_kept{job="jangada"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Expired backups of {{ $labels.job }} stay in the bucket as versions."
+          description: >-
+            Give the bucket a lifecycle rule that expires noncurrent versions. If it has one that
+            the members cannot read, silence this alert.
       - alert: JangadaRestoreUntested
         expr: >-
           min by (namespace, job) (jangada_backup_restore_test_age_seconds{job="jangada"}

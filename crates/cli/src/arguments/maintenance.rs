@@ -91,9 +91,10 @@ Examples:
 The file can be from Jangada or etcd. Restore every member from the same file,
 each with its own --name. Then start them with the same names and list.
 
-The revision rises and the history is compacted, so that clients notice the
-change. --bump-revision=0 keeps both. So does --standby, which prepares a move
-from a running cluster (see 'jangada migrate --help').
+At its first start the cluster takes a revision from the clock, above all that
+it may have given out before, and compacts the history. --bump-revision=0 keeps
+both. So does --standby, which prepares a move from a running cluster (see
+'jangada migrate --help').
 
 --skip-hash-check restores the database file of a stopped etcd, member/snap/db.
 It is refused if the log next to it has later writes.")]
@@ -147,9 +148,9 @@ pub(crate) struct SnapshotRestore {
     /// Accept a file without a checksum
     #[arg(long)]
     pub(crate) skip_hash_check: bool,
-    /// Number to add to the revision, so that clients notice the restore
-    #[arg(long, default_value = "1e9", value_name = "N", value_parser = revisions)]
-    pub(crate) bump_revision: u64,
+    /// Least rise of the revision, for a wrong clock; 0 keeps revisions and history
+    #[arg(long, value_name = "N", value_parser = revisions)]
+    pub(crate) bump_revision: Option<u64>,
     /// Restore a standby for 'jangada migrate', with the same revision and history
     #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted"])]
     pub(crate) standby: bool,

@@ -36,8 +36,17 @@ Examples:
   jangada member remove 8211f1d0f64f3269
 
 The server cannot return with its old data. To replace a server that has lost
-its disk, remove its member and add it again.")]
+its disk, use 'jangada member replace'.")]
     Remove(MemberRef),
+    /// Replace a member by an empty one, and print its environment.
+    #[command(after_help = "\
+Examples:
+  jangada member replace m3
+  jangada member replace m3 --peer-urls http://10.0.0.7:2380
+
+This removes the member and adds one of the same name. Start that as after
+'jangada member add', with an empty data directory.")]
+    Replace(MemberReplace),
     /// Promote a learner to a voter.
     #[command(after_help = "\
 Example:
@@ -69,6 +78,15 @@ pub(crate) struct MemberAdd {
 pub(crate) struct MemberRef {
     /// Name or ID of the member
     pub(crate) member: String,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct MemberReplace {
+    /// Name or ID of the member
+    pub(crate) member: String,
+    /// Peer URLs of the new member, separated by commas [default: the old ones]
+    #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    pub(crate) peer_urls: Vec<String>,
 }
 
 #[derive(Args, Clone, Debug)]

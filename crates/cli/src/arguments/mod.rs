@@ -11,6 +11,7 @@ mod maintenance;
 mod members;
 mod migrate;
 mod mirror;
+mod recovery;
 mod support;
 mod tls;
 mod variables;
@@ -40,10 +41,11 @@ pub(crate) use maintenance::{
     EndpointCommand, PerfLoad, RestoreKey, SnapshotCommand, SnapshotFile, SnapshotRestore,
 };
 pub(crate) use members::{
-    Alarm, AlarmCommand, Member, MemberAdd, MemberCommand, MemberRef, MemberUpdate,
+    Alarm, AlarmCommand, Member, MemberAdd, MemberCommand, MemberRef, MemberReplace, MemberUpdate,
 };
 pub(crate) use migrate::{MIGRATE_AFTER_HELP, Migrate};
 pub(crate) use mirror::{MIRROR_AFTER_HELP, MakeMirror};
+pub(crate) use recovery::{RECOVER_AFTER_HELP, Recover, UNDELETE_AFTER_HELP, Undelete};
 pub(crate) use support::Support;
 pub(crate) use tls::Tls;
 pub(crate) use watch::{LeftOut, WATCH_AFTER_HELP, Watch};
@@ -396,7 +398,7 @@ Examples:
 The exit status is 1 if a member does not answer, has no leader, or lags and
 applies nothing for --timeout, or if the members belong to different clusters.")]
     Status(Status),
-    /// List, add, remove, promote and update members.
+    /// List, add, remove, replace, promote and update members.
     Member(Member),
     /// Transfer leadership to another member.
     #[command(after_help = "\
@@ -413,6 +415,12 @@ Example:
     Role(Role),
     /// Save, check and restore snapshots.
     Snapshot(SnapshotFile),
+    /// Bring back deleted keys, from the history or the backups.
+    #[command(after_help = UNDELETE_AFTER_HELP)]
+    Undelete(Undelete),
+    /// Continue after a majority of the members is lost.
+    #[command(after_help = RECOVER_AFTER_HELP)]
+    Recover(Recover),
     /// Migrate from a running etcd, or back, with every revision.
     #[command(after_help = MIGRATE_AFTER_HELP)]
     Migrate(Migrate),
@@ -516,6 +524,9 @@ pub(crate) struct ZooKeeper {
     /// member. Use it on one server, for one start
     #[arg(long)]
     pub(crate) force_new_cluster: bool,
+    /// Force the recovery although the backups are newer than this server's log, or cannot be read
+    #[arg(long, requires = "force_new_cluster")]
+    pub(crate) ignore_backups: bool,
     /// Stop the ensemble and write its data in ZooKeeper's format, so that ZooKeeper can take over
     /// again
     #[arg(long, conflicts_with_all = ["restore_from", "force_new_cluster"])]

@@ -458,7 +458,7 @@ async fn greet(channel: Channel) -> Result<bool, Status> {
     }
 }
 
-fn refused(status: &Status) -> Failure {
+pub(crate) fn refused(status: &Status) -> Failure {
     match status.code() {
         _ if status.message() == ApiError::UserEmpty.text() => Failure::Failed(format!(
             "{}: authentication is enabled; name a user with --user",

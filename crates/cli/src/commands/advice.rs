@@ -34,8 +34,7 @@ fn advice(error: ApiError) -> Option<&'static str> {
         }
         ApiError::Unhealthy => {
             "the change would leave too few connected members; start those that 'jangada status \
-             --cluster' shows as down, or wait for five seconds, and try again; to replace a member \
-             that is gone, remove it before you add the new one, even as a learner"
+             --cluster' shows as down; for a member that is gone, use 'jangada member replace'"
         }
         ApiError::BadLeaderTransferee => {
             "only a voter that runs and has disk space can lead; 'member list' shows learners and \

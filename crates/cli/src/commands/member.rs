@@ -1,18 +1,30 @@
 //! `member`: lists and changes the members.
 
 use std::io::Write;
+use std::time::{Duration, Instant};
 
 use jangada_etcd::CATCH_UP_METADATA;
+use jangada_etcd::errors::ApiError;
 use jangada_etcd::proto::etcdserverpb as pb;
+use jangada_server::config::Url;
 use pb::cluster_client::ClusterClient;
 use pb::{Member, MemberListRequest, MemberListResponse, ResponseHeader};
 use serde_json::{Map, Value, json};
-use tonic::Request;
+use tonic::{Request, Status};
 
-use crate::arguments::{self, Format, MemberAdd, MemberCommand, MemberRef, MemberUpdate};
-use crate::client::Client;
+use crate::arguments::{
+    self, Format, MemberAdd, MemberCommand, MemberRef, MemberReplace, MemberUpdate,
+};
+use crate::client::{Channel, Client};
 use crate::failure::Failure;
 use crate::output;
+
+/// For how long a change is repeated that the cluster refuses as unhealthy. It counts a member only
+/// once that has been connected for five seconds, as after a start or an election.
+const HEALTH_WAIT: Duration = Duration::from_secs(7);
+
+/// The pause between two such attempts.
+const HEALTH_PAUSE: Duration = Duration::from_millis(250);
 
 pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Result<(), Failure> {
     let client = Client::new(options);
@@ -20,21 +32,22 @@ pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Re
     match &member.command {
         MemberCommand::List => print_list(format, &Client::block_on(known(options))?),
         MemberCommand::Add(add) => {
-            print_added(format, add, &Client::block_on(added(&client, add))?)
+            print_added(format, add, &Client::block_on(added(options, add))?)
         }
         MemberCommand::Remove(MemberRef { member }) => {
             let id = Client::block_on(find(&client, member))?;
-            let request = pb::MemberRemoveRequest { id };
-            let response = Client::block_on(client.write(async |channel| {
-                Ok(ClusterClient::new(channel).member_remove(request).await?.into_inner())
-            }))?;
+            let response = Client::block_on(removed(options, id))?;
             let description = format!("Member {id:x} removed from");
             print_change(format, &description, response.header, &response.members)
+        }
+        MemberCommand::Replace(replace) => {
+            let (add, response) = Client::block_on(replaced(options, replace))?;
+            print_added(format, &add, &response)
         }
         MemberCommand::Promote(MemberRef { member }) => {
             let id = Client::block_on(find(&client, member))?;
             let request = pb::MemberPromoteRequest { id };
-            let response = Client::block_on(client.write(async |channel| {
+            let response = Client::block_on(change(options, async |channel| {
                 Ok(ClusterClient::new(channel).member_promote(request).await?.into_inner())
             }))?;
             let description = format!("Member {id:x} promoted in");
@@ -43,7 +56,7 @@ pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Re
         MemberCommand::Update(MemberUpdate { member, peer_urls }) => {
             let id = Client::block_on(find(&client, member))?;
             let request = pb::MemberUpdateRequest { id, peer_ur_ls: peer_urls.clone() };
-            let response = Client::block_on(client.write(async |channel| {
+            let response = Client::block_on(change(options, async |channel| {
                 Ok(ClusterClient::new(channel).member_update(request.clone()).await?.into_inner())
             }))?;
             let description = format!("Member {id:x} updated in");
@@ -122,10 +135,91 @@ async fn known(options: &arguments::Client) -> Result<MemberListResponse, Failur
     Ok(known)
 }
 
-async fn added(client: &Client, add: &MemberAdd) -> Result<pb::MemberAddResponse, Failure> {
+/// Sends a change of the members, and waits for those that have only just connected.
+async fn change<T>(
+    options: &arguments::Client,
+    call: impl AsyncFn(Channel) -> Result<T, Status>,
+) -> Result<T, Failure> {
+    let deadline = Instant::now() + HEALTH_WAIT;
+    loop {
+        match Client::new(options).write(&call).await {
+            Err(Failure::Failed(text))
+                if text == ApiError::Unhealthy.text() && Instant::now() < deadline =>
+            {
+                tokio::time::sleep(HEALTH_PAUSE).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn removed(
+    options: &arguments::Client,
+    id: u64,
+) -> Result<pb::MemberRemoveResponse, Failure> {
+    let request = pb::MemberRemoveRequest { id };
+    change(options, async |channel| {
+        Ok(ClusterClient::new(channel).member_remove(request).await?.into_inner())
+    })
+    .await
+}
+
+/// Removes a member, and adds its successor. Also returns the arguments of that addition.
+async fn replaced(
+    options: &arguments::Client,
+    replace: &MemberReplace,
+) -> Result<(MemberAdd, pb::MemberAddResponse), Failure> {
+    let client = Client::new(options);
+    let members = list(&client).await?.members;
+    let id = find(&client, &replace.member).await?;
+    let Some(old) = members.iter().find(|member| member.id == id) else {
+        return Err(Failure::Failed(ApiError::MemberNotFound.text().to_owned()));
+    };
+
+    // URLs that the cluster would refuse must not cost it a member.
+    let is_taken =
+        |url| members.iter().any(|other| other.id != id && other.peer_ur_ls.contains(url));
+    if replace.peer_urls.iter().any(|url| url.parse::<Url>().is_err()) {
+        return Err(Failure::Failed(ApiError::MemberBadUrls.text().to_owned()));
+    }
+    if replace.peer_urls.iter().any(is_taken) {
+        return Err(Failure::Failed(ApiError::PeerUrlsExist.text().to_owned()));
+    }
+    let add = MemberAdd {
+        name: if old.name.is_empty() { &replace.member } else { &old.name }.clone(),
+        peer_urls: if replace.peer_urls.is_empty() { &old.peer_ur_ls } else { &replace.peer_urls }
+            .clone(),
+        learner: old.is_learner,
+        at_once: false,
+    };
+
+    // The old member may be among the endpoints, and stops once it is removed.
+    let others =
+        members.iter().filter(|other| other.id != id).flat_map(|it| it.client_ur_ls.clone());
+    let options = arguments::Client {
+        endpoints: options.endpoints().into_iter().chain(others).collect(),
+        ..options.clone()
+    };
+    removed(&options, id).await?;
+    tell!("Member {id:x} is removed");
+    let response = added(&options, &add).await.map_err(|failure| {
+        let MemberAdd { name, peer_urls, .. } = &add;
+        Failure::Failed(format!(
+            "the new member is not added ({}); go on with 'jangada member add {name} --peer-urls {}'",
+            super::advice::add_to(failure),
+            peer_urls.join(",")
+        ))
+    })?;
+    Ok((add, response))
+}
+
+async fn added(
+    options: &arguments::Client,
+    add: &MemberAdd,
+) -> Result<pb::MemberAddResponse, Failure> {
     let message =
         pb::MemberAddRequest { peer_ur_ls: add.peer_urls.clone(), is_learner: add.learner };
-    let answer = client.write(async |channel| {
+    let answer = change(options, async |channel| {
         let mut request = Request::new(message.clone());
         if add.at_once {
             let value = "skip".parse().expect("the value is ASCII");

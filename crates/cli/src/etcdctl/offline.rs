@@ -18,8 +18,7 @@ pub(super) const STATUS: Command =
 pub(super) const RESTORE: Command =
     Command::new("restore", "<file>", "Restore a snapshot as a member of a new cluster", restore)
         .with_flags(&[
-            Flag::new("bump-revision", Kind::Uint, "number to add to the revision")
-                .or("1000000000"),
+            Flag::new("bump-revision", Kind::Uint, "least rise of the revision; 0 keeps it"),
             DATA_DIR,
             Flag::new("initial-advertise-peer-urls", Kind::Text, "peer URLs of this member"),
             Flag::new("initial-cluster", Kind::Text, "all initial members, as NAME=URL,..."),

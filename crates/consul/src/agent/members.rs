@@ -10,6 +10,8 @@
 //! 2. Every request names that ID, and a response counts only if it shows the same.
 //! 3. Only a configured endpoint can bring a new ID, as after a restore. The agent takes that once
 //!    the old cluster is gone ([`Agent::may_move`]), and drops what it has learnt there.
+//! 4. A configured address can pass to a stranger too, who may even have the same ID. So the agent
+//!    follows only clusters with the *origin* of its first one, a random number that restores keep.
 //!
 //! The agent uses one member at a time. Once a renewal fails, it sends a *hello*, which asks for
 //! the cluster ID and holds no token, to all addresses, one shortly after the other, and takes the
@@ -31,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use super::link::request;
 use super::{Address, Agent, Channel, SendError};
 use crate::error::{Error, Result};
-use crate::http::{ANY_CLUSTER, CLUSTER_HEADER};
+use crate::http::{ANY_CLUSTER, CLUSTER_HEADER, ORIGIN_HEADER};
 use crate::state::agents::MemberUrls;
 
 /// The most URLs that an agent learns: several for each member of a large cluster.
@@ -48,27 +50,47 @@ pub(super) const RETRIES_AT_ONCE: usize = 8;
 /// The reason for a request that the agent has given up.
 const LEFT: &str = "the member does not respond";
 
+/// Why the agent does not follow a cluster of another origin.
+const UNRELATED: &str = "it belongs to an unrelated cluster; to move this agent there, change its \
+                         --endpoints, or empty its data directory";
+
 /// What an agent saves of its cluster.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Membership {
     /// `None` until a member has first answered.
     cluster_id: Option<u64>,
+    /// `None` until a member of that cluster has shown it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    origin: Option<u64>,
     /// The endpoints through which the agent has learnt the rest.
     endpoints: Vec<String>,
     learnt: MemberUrls,
 }
 
 impl Membership {
-    /// Drops the learnt members if the operator has changed the endpoints. Otherwise the agent
-    /// could not be moved away from a cluster that still runs.
+    /// Drops the origin and the learnt members if the operator has changed the endpoints. Otherwise
+    /// the agent could not be moved to an unrelated cluster, or away from one that still runs.
     pub(super) fn configure(&mut self, endpoints: &[Url]) {
         let mut endpoints = Vec::from_iter(endpoints.iter().map(Url::to_string));
         endpoints.sort();
         if self.endpoints != endpoints {
             self.endpoints = endpoints;
+            self.origin = None;
             self.learnt.clear();
         }
+    }
+
+    /// Whether a member with these IDs belongs to the agent's cluster. One that has just joined may
+    /// not know its origin yet.
+    fn is_own(&self, shown: ClusterIds) -> bool {
+        let origins = self.origin.zip(shown.origin);
+        self.cluster_id == Some(shown.id) && origins.is_none_or(|(own, other)| own == other)
+    }
+
+    /// Whether a cluster with these IDs may take the place of the agent's (rule 4).
+    fn is_related(&self, shown: ClusterIds) -> bool {
+        self.origin.is_none() || self.origin == shown.origin
     }
 
     /// Takes the members that a renewal has listed. Returns whether that changes anything.
@@ -207,9 +229,23 @@ pub(super) enum Repeat {
     UnlessSent,
 }
 
+/// What a member's response says of its cluster.
+#[derive(Clone, Copy)]
+struct ClusterIds {
+    id: u64,
+    origin: Option<u64>,
+}
+
+impl ClusterIds {
+    fn of(response: &Response<Bytes>) -> Option<ClusterIds> {
+        let number = |name| response.headers().get(name)?.to_str().ok()?.parse().ok();
+        Some(ClusterIds { id: number(CLUSTER_HEADER)?, origin: number(ORIGIN_HEADER) })
+    }
+}
+
 /// A member's answer to a hello.
 struct Hello {
-    cluster_id: u64,
+    cluster: ClusterIds,
     has_leader: bool,
     has_authentication: bool,
 }
@@ -271,14 +307,18 @@ impl<R: Runtime> Agent<R> {
         let mut other_cluster = None;
         while let Some((address, hello)) = hellos.next().await {
             let state = &mut *self.state();
-            let known_id = state.registry.membership.cluster_id;
+            let membership = &state.registry.membership;
+            let known_id = membership.cluster_id;
             let problem = match hello {
                 Err(error) => {
                     state.members.contacts.insert(address.socket, Contact::Silent);
                     error.to_string()
                 }
                 Ok(Hello { has_leader: false, .. }) => "no cluster leader".to_owned(),
-                Ok(Hello { cluster_id, .. }) if known_id == Some(cluster_id) => return Ok(address),
+                Ok(Hello { cluster, .. }) if membership.is_own(cluster) => return Ok(address),
+                Ok(Hello { cluster, .. }) if !membership.is_related(cluster) => {
+                    UNRELATED.to_owned()
+                }
                 // An agent whose files count on authentication must not move to a cluster that has
                 // none. At the first start, the renewal finds that out, and stops the agent.
                 Ok(Hello { has_authentication: false, .. })
@@ -286,10 +326,10 @@ impl<R: Runtime> Agent<R> {
                 {
                     "it belongs to another cluster, which has no authentication".to_owned()
                 }
-                Ok(Hello { cluster_id, .. }) => {
+                Ok(Hello { cluster, .. }) => {
                     // A learnt address may have passed to a stranger.
                     if state.members.is_configured(&address) {
-                        other_cluster = Some((Arc::clone(&address), cluster_id));
+                        other_cluster = Some((Arc::clone(&address), cluster.id));
                     }
                     "it belongs to another cluster".to_owned()
                 }
@@ -351,7 +391,7 @@ impl<R: Runtime> Agent<R> {
         let mut hello = request("hello", Vec::new(), None);
         hello.headers_mut().insert(CLUSTER_HEADER, HeaderValue::from_static(ANY_CLUSTER));
         let response = self.io.send(address, channel, hello).await?;
-        let Some(cluster_id) = cluster_id_in(&response) else {
+        let Some(cluster) = ClusterIds::of(&response) else {
             return Err(SendError::Unreachable(format!(
                 "this is not Jangada's port for Consul's API, or it refuses this host name ({})",
                 response.status()
@@ -359,16 +399,16 @@ impl<R: Runtime> Agent<R> {
         };
 
         let state = &mut *self.state();
-        let is_known = state.registry.membership.cluster_id == Some(cluster_id);
+        let is_known = state.registry.membership.is_own(cluster);
         let contact = if is_known { Contact::Shown } else { Contact::Silent };
         state.members.contacts.insert(address.socket, contact);
 
         let has_leader = response.status() == StatusCode::OK;
         let has_authentication = response.body() == "true";
-        Ok(Hello { cluster_id, has_leader, has_authentication })
+        Ok(Hello { cluster, has_leader, has_authentication })
     }
 
-    /// Sends a request to one address, by the rules 1 and 2 of this module.
+    /// Sends a request to one address, by the rules 1, 2 and 4 of this module.
     pub(super) async fn exchange(
         &self,
         address: &Address,
@@ -376,17 +416,18 @@ impl<R: Runtime> Agent<R> {
         mut request: Request<Bytes>,
     ) -> Result<Response<Bytes>, SendError> {
         let stranger = || "the address does not belong to this cluster".to_owned();
-        let (known_id, is_trusted) = {
+        let (known_id, origin, is_trusted) = {
             let state = self.state();
             let is_shown = state.members.contact(address) == Contact::Shown;
-            (state.registry.membership.cluster_id, is_shown || state.members.is_configured(address))
+            let Membership { cluster_id, origin, .. } = state.registry.membership;
+            (cluster_id, origin, is_shown || state.members.is_configured(address))
         };
 
         // The request may hold a token, which a stranger at a learnt address must not see.
         if !is_trusted {
             let hello = self.hello(address, channel).await;
             let hello = hello.map_err(|error| SendError::Unreachable(error.to_string()))?;
-            if Some(hello.cluster_id) != known_id {
+            if !self.state().registry.membership.is_own(hello.cluster) {
                 return Err(SendError::Unreachable(stranger()));
             }
         }
@@ -396,15 +437,32 @@ impl<R: Runtime> Agent<R> {
             None => HeaderValue::from_static(ANY_CLUSTER),
         };
         request.headers_mut().insert(CLUSTER_HEADER, expected);
+        match origin {
+            Some(origin) => request.headers_mut().insert(ORIGIN_HEADER, origin.into()),
+            None => request.headers_mut().remove(ORIGIN_HEADER),
+        };
         let response = self.io.send(address, channel, request).await?;
 
-        match cluster_id_in(&response) {
-            Some(id) if known_id.is_none_or(|known| known == id) => Ok(response),
+        match ClusterIds::of(&response) {
+            Some(_) if known_id.is_none() => Ok(response),
+            Some(shown) if self.accepts(shown) => Ok(response),
             // A member of another cluster has refused the request.
             Some(_) => Err(SendError::Unreachable(stranger())),
             // Something else has responded, such as a proxy, which may have passed the request on.
             None => Err(SendError::InDoubt(format!("{}: {}", stranger(), response.status()))),
         }
+    }
+
+    /// Whether a response with these IDs comes from the agent's cluster. Learns its origin.
+    fn accepts(&self, shown: ClusterIds) -> bool {
+        let state = &mut *self.state();
+        let membership = &mut state.registry.membership;
+        let is_own = membership.is_own(shown);
+        if is_own && membership.origin.is_none() && shown.origin.is_some() {
+            membership.origin = shown.origin;
+            self.changed(state);
+        }
+        is_own
     }
 
     /// Sends a request to the member in use. Turns to another if that one is down, or once the
@@ -504,10 +562,6 @@ impl<R: Runtime> Agent<R> {
 /// Returns the error for a request that has reached no member with a quorum.
 pub(super) fn no_leader(problem: &str) -> Error {
     Error::failed(format!("No cluster leader can be reached: {problem}"))
-}
-
-fn cluster_id_in(response: &Response<Bytes>) -> Option<u64> {
-    response.headers().get(CLUSTER_HEADER)?.to_str().ok()?.parse().ok()
 }
 
 /// Whether a member has refused a request because it is short of connections. Such a member also

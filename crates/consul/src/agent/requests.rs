@@ -20,8 +20,8 @@ use super::{Agent, Channel};
 use crate::dns::{self, DnsServer, Transport};
 use crate::error::{Error, Result};
 use crate::http::{
-    CLUSTER_HEADER, Call, HttpServer, NODE_HEADER, Parameters, Report, Request, SCOPE_HEADERS,
-    describe_agent, describe_version, indent, may_indent, response_of, token_of,
+    CLUSTER_HEADER, Call, HttpServer, NODE_HEADER, ORIGIN_HEADER, Parameters, Report, Request,
+    SCOPE_HEADERS, describe_agent, describe_version, indent, may_indent, response_of, token_of,
 };
 use crate::member::{Caller, Consistency, Server};
 use crate::queries::Page;
@@ -289,9 +289,8 @@ impl<R: Runtime> Agent<R> {
 
         // These headers concern only the connection between the agent and the member.
         let mut response = response?;
-        for name in
-            [header::CONNECTION.as_str(), header::TRANSFER_ENCODING.as_str(), CLUSTER_HEADER]
-        {
+        let (connection, encoding) = (header::CONNECTION, header::TRANSFER_ENCODING);
+        for name in [connection.as_str(), encoding.as_str(), CLUSTER_HEADER, ORIGIN_HEADER] {
             response.headers_mut().remove(name);
         }
         Ok(response)

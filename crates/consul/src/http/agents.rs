@@ -33,6 +33,10 @@ pub(crate) const NODE_HEADER: &str = "x-jangada-node";
 /// header.
 pub(crate) const CLUSTER_HEADER: &str = "x-jangada-cluster";
 
+/// The header with the [origin](jangada_ops::backup::Lineage::origin) of a cluster. An agent that
+/// knows the origin names it in its requests, and a member that knows it in its responses.
+pub(crate) const ORIGIN_HEADER: &str = "x-jangada-origin";
+
 /// The value of [`CLUSTER_HEADER`] that every member accepts.
 pub(crate) const ANY_CLUSTER: &str = "*";
 

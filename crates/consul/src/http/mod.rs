@@ -30,7 +30,9 @@ use crate::state::paths::SESSIONS;
 use crate::state::records::uuid;
 use crate::state::sessions::{self, Session};
 use crate::storage::{Identity, Right, write_indented};
-pub(crate) use agents::{ANY_CLUSTER, CLUSTER_HEADER, NODE_HEADER, SCOPES_MAX, parse_update};
+pub(crate) use agents::{
+    ANY_CLUSTER, CLUSTER_HEADER, NODE_HEADER, ORIGIN_HEADER, SCOPES_MAX, parse_update,
+};
 pub(crate) use connection::{BODY_BYTES_MAX, HttpFront};
 pub(crate) use definitions::BodyParser;
 pub(crate) use fields::Fields;
@@ -53,6 +55,7 @@ struct RequestSummary {
     is_pretty: bool,
     /// This member's cluster ID, if the client is an agent that has asked for it.
     cluster_id: Option<HeaderValue>,
+    cluster_origin: Option<HeaderValue>,
 }
 
 /// Answers HTTP requests.
@@ -101,16 +104,20 @@ pub(crate) fn answer<B: MemberApi>(
     let origin = settings.node_address(caller.remote.expect("a client has an address").ip());
     let expected_id = head.headers.get(CLUSTER_HEADER);
     let cluster_id = expected_id.map(|_| member.api.status().cluster_id.into());
-    let call = match expected_id {
-        Some(id) if id != ANY_CLUSTER && Some(id) != cluster_id.as_ref() => Err(Error::Refused(
-            StatusCode::MISDIRECTED_REQUEST,
-            "This member belongs to another cluster".to_owned(),
-        )),
-        _ => Request { head, parameters, body: &body, origin, settings }.call(),
+    let cluster_origin = expected_id.and_then(|_| member.origin()).map(HeaderValue::from);
+    let has_other_id =
+        expected_id.is_some_and(|id| id != ANY_CLUSTER && Some(id) != cluster_id.as_ref());
+    let origins = head.headers.get(ORIGIN_HEADER).zip(cluster_origin.as_ref());
+    let call = if has_other_id || origins.is_some_and(|(expected, own)| expected != own) {
+        let problem = "This member belongs to another cluster".to_owned();
+        Err(Error::Refused(StatusCode::MISDIRECTED_REQUEST, problem))
+    } else {
+        Request { head, parameters, body: &body, origin, settings }.call()
     };
 
     let line = [head.method.as_str(), " ", head.uri.path()].concat();
-    let summary = RequestSummary { line, is_pretty: parameters.has("pretty"), cluster_id };
+    let summary =
+        RequestSummary { line, is_pretty: parameters.has("pretty"), cluster_id, cluster_origin };
     async move {
         let user = member.user_of(&caller).await;
         let answered = match admit(&caller, user.as_deref()).and(call) {
@@ -135,6 +142,9 @@ pub(crate) fn answer<B: MemberApi>(
         add_read_headers(response.headers_mut(), &member, &summary, index);
         if let Some(id) = summary.cluster_id {
             response.headers_mut().insert(CLUSTER_HEADER, id);
+        }
+        if let Some(origin) = summary.cluster_origin {
+            response.headers_mut().insert(ORIGIN_HEADER, origin);
         }
         response
     }

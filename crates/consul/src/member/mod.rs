@@ -12,13 +12,14 @@ mod writes;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use jangada_kv::KvError;
 use jangada_listen::{Grant, Limiter, Limits, Resource, ResponseMemory, Share, ShutdownSignal};
 use jangada_ops::audit::AuditLog;
+use jangada_ops::backup::Lineage;
 use jangada_ops::{RequestError, Startup};
 use jangada_store::MemberApi;
 use tokio::sync::Notify;
@@ -62,6 +63,8 @@ pub(crate) struct Member<B> {
     /// What this member has heard of the others' URLs.
     urls: Mutex<MemberUrls>,
     failed_updates: Warnings,
+    /// The cluster's origin, once this member has read it. It never changes.
+    origin: OnceLock<u64>,
 }
 
 impl<B> std::fmt::Debug for Member<B> {
@@ -179,6 +182,7 @@ impl<B: MemberApi> Member<B> {
             reserve: Mutex::default(),
             urls: Mutex::default(),
             failed_updates: Warnings::default(),
+            origin: OnceLock::new(),
         }
     }
 
@@ -241,6 +245,15 @@ impl<B: MemberApi> Member<B> {
 
     pub(crate) fn is_cut_off(&self) -> bool {
         self.is_cut_off.load(Ordering::Relaxed)
+    }
+
+    /// The cluster's [origin](Lineage::origin), unless this member has yet to apply it.
+    pub(crate) fn origin(&self) -> Option<u64> {
+        if let Some(origin) = self.origin.get() {
+            return Some(*origin);
+        }
+        let origin = Lineage::decode(&self.api.store().read().lineage()).ok()?.origin?;
+        Some(*self.origin.get_or_init(|| origin))
     }
 
     /// Logs why the leader cannot update checks or sessions, at most once in

@@ -25,7 +25,7 @@ const LEASES: usize = 3;
 const BRIEF_LEASE_TTL: i64 = 10;
 
 /// The kind of the error for a revision that an intact backup does not have.
-const COMPACTED: io::ErrorKind = io::ErrorKind::InvalidInput;
+pub(super) const COMPACTED: io::ErrorKind = io::ErrorKind::InvalidInput;
 
 /// The fields of `mvccpb.KeyValue` that a merge needs.
 #[derive(Message)]
@@ -134,16 +134,16 @@ impl Source for Scratch {
     }
 }
 
-fn malformed() -> io::Error {
+pub(super) fn malformed() -> io::Error {
     io::Error::other("its format is unknown")
 }
 
-fn number(bytes: &[u8]) -> io::Result<u64> {
+pub(super) fn number(bytes: &[u8]) -> io::Result<u64> {
     bytes.try_into().map(u64::from_be_bytes).map_err(|_| malformed())
 }
 
 /// Passes the bucket, the key and the value of each entry in a full backup to `visit`.
-fn walk(
+pub(super) fn walk(
     (file, bytes): (&impl Source, u64),
     mut visit: impl FnMut(&[u8], &[u8], &[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
@@ -159,7 +159,10 @@ fn walk(
 }
 
 /// Reads the tag, the key and the value of the next record, and advances `offset` past it.
-fn record(input: &mut impl Read, offset: &mut u64) -> io::Result<(u8, Vec<u8>, Vec<u8>)> {
+pub(super) fn record(
+    input: &mut impl Read,
+    offset: &mut u64,
+) -> io::Result<(u8, Vec<u8>, Vec<u8>)> {
     let mut head = [0; 9];
     input.read_exact(&mut head)?;
     let (lengths, mut fields) = (number(&head[1..])?, [Vec::new(), Vec::new()]);
@@ -169,6 +172,19 @@ fn record(input: &mut impl Read, offset: &mut u64) -> io::Result<(u8, Vec<u8>, V
     }
     let [key, value] = fields;
     Ok((head[0], key, value))
+}
+
+/// Fails if the revision `stop` is gone, because an incremental backup is compacted `at` a later
+/// one.
+pub(super) fn check_not_compacted(stop: Option<u64>, at: u64) -> io::Result<()> {
+    if stop.is_none_or(|stop| stop >= at) {
+        return Ok(());
+    }
+    let problem = format!(
+        "a client has compacted the revisions below {at} before they were backed up; restore \
+         revision {at}, or an earlier time"
+    );
+    Err(io::Error::new(COMPACTED, problem))
 }
 
 impl Merged {
@@ -250,13 +266,7 @@ impl Merged {
         remaining: &BTreeSet<Revision>,
         stop: Option<u64>,
     ) -> io::Result<()> {
-        if stop.is_some_and(|stop| stop < at) {
-            let problem = format!(
-                "a client has compacted the revisions below {at} before they were backed up; \
-                 restore revision {at}, or an earlier time"
-            );
-            return Err(io::Error::new(COMPACTED, problem));
-        }
+        check_not_compacted(stop, at)?;
         self.rows.retain(|_, row| {
             let remains = remaining.contains(&row.revision);
             self.key_hash ^= if remains { 0 } else { row.revision.key_hash() };

@@ -5,6 +5,7 @@ mod auth;
 pub mod buckets;
 mod incremental;
 mod merge;
+mod replay;
 mod send;
 
 pub(crate) use buckets::hash;
@@ -15,6 +16,7 @@ pub use incremental::{Guard, StoreState};
 #[cfg(feature = "fuzz")]
 pub use merge::fuzz_incremental;
 pub use merge::{fetch, test_restore};
+pub use replay::{Rows, replay_backups, replay_snapshot};
 
 use jangada_kv::EngineError;
 use jangada_store::Exported;

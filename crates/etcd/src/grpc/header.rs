@@ -9,7 +9,7 @@ use crate::proto::etcdserverpb::ResponseHeader;
 pub(crate) fn header(api: &impl MemberApi, revision: i64) -> ResponseHeader {
     let status = api.status();
     ResponseHeader {
-        cluster_id: status.cluster_id,
+        cluster_id: status.client_cluster_id(),
         member_id: status.member_id,
         revision,
         raft_term: status.term,

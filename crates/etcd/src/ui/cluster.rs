@@ -30,6 +30,11 @@ async fn authorize<B: MemberApi>(
     grpc::check_call(context, Method::Status, credentials).await
 }
 
+/// A term as a number, or as a text if it has more digits than JavaScript's numbers keep.
+fn term_json(term: u64) -> Value {
+    if term < 1 << f64::MANTISSA_DIGITS { term.into() } else { term.to_string().into() }
+}
+
 /// The members, alarms, terms and current load, as JSON.
 pub(super) async fn state<B: MemberApi>(
     context: &Context<B>,
@@ -78,17 +83,18 @@ pub(super) async fn state<B: MemberApi>(
         })
     });
     let terms = board.terms().iter().map(|term| {
-        json!({"at_ms": term.at_ms, "term": term.term, "leader": term.leader.map(names::name_of)})
+        let leader = term.leader.map(names::name_of);
+        json!({"at_ms": term.at_ms, "term": term_json(term.term), "leader": leader})
     });
     let state = json!({
         "now_ms": now_ms,
         "user": caller.map(|caller| caller.user),
         "auth_revision": store.auth().revision(),
         "may_write": settings.ui == UiMode::Write,
-        "cluster": hexadecimal(status.cluster_id),
+        "cluster": hexadecimal(status.client_cluster_id()),
         "own": hexadecimal(status.member_id),
         "leader": status.leader.map(hexadecimal),
-        "term": status.term,
+        "term": term_json(status.term),
         "commit": status.commit_index,
         "revision": store.revision(),
         "compact_revision": store.compact_revision(),

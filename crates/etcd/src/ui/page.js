@@ -752,7 +752,7 @@ function clusterView() {
   const backup = backupOf(cluster);
   return [
     h(`div.verdict.${tone}`, h("h1", text), h("p.muted", [
-      `Term ${number(cluster.term)}`,
+      `Term ${cluster.term}`,
       `revision ${number(cluster.revision)}`,
       count(cluster.keys, "key"),
       `cluster ${cluster.cluster}`,

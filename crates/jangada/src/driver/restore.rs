@@ -5,21 +5,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jangada_raft::{Configuration, Index, LogId};
+use jangada_raft::{CALENDAR_EPOCH_MS, Configuration, Index, LogId, RESTORED_INDEX_STEP};
 use jangada_wal::Disk;
 
 use crate::handle::backup::{BackupSummary, Stream, kind_of};
 use crate::machine::StateMachine;
-use crate::machine::applied_state::{AppliedState, Membership};
+use crate::machine::applied_state::{AppliedState, Membership, mix};
 use crate::machine::saved::{SavedState, UNFINISHED, WriteError, remove_temporary};
 use crate::machine::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport, StepResult};
 use crate::machine::versions::{Versions, supports};
 
-/// The new log begins at the next multiple of this index, and in a later history, far beyond what
-/// the old cluster reached after the backup. Its clients may still hold session IDs, which are
-/// indexes, and fencing tokens. Members that were given different backups of one history also begin
-/// at the same log ID, so the first comparison of their running hashes reveals the mistake.
-const INDEX_STEP: u64 = 1_000_000_000_000;
+/// How much later the history is dated for each earlier restore, if the clock is behind. It leaves
+/// room for that many forced recoveries.
+const DATE_STEP_MS: u64 = 1_000;
+
+/// How the log of a restored member begins.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Restart {
+    /// In a dated [history](jangada_raft::Term::history).
+    Dated {
+        /// See [`Config::earlier_restores`](crate::raw::Config::earlier_restores).
+        earlier_restores: u16,
+    },
+    /// In an undated one, because some hosts of the cluster know no other.
+    Undated,
+}
 
 /// Why a backup was not restored.
 #[derive(Debug, thiserror::Error)]
@@ -95,22 +105,38 @@ impl<R: Read> OpenBackup<R> {
         machine: &mut M,
         disk: &D,
         configuration: Configuration,
-        earlier_restores: u16,
+        restart: Restart,
     ) -> Result<(BackupSummary, LogId), RestoreError> {
         let OpenBackup { mut stream, old } = self;
-        let steps = u64::from(earlier_restores) + 1;
-        let applied = LogId {
-            index: Index((old.applied.index.0 / INDEX_STEP + steps) * INDEX_STEP),
-            term: old.applied.term.after_restores(steps),
-        };
+        let (applied, versions) = restart.after(&old);
         let membership = Arc::new(Membership::new(configuration));
-        let record = AppliedState { applied, membership, group: None, ..old.clone() }.encode();
+        let version = versions.encode();
+        let record =
+            AppliedState { applied, version, membership, group: None, ..old.clone() }.encode();
         if machine.snapshots() == SnapshotSupport::Whole {
             load(&mut stream, machine, disk, applied.index, record)?;
         } else {
             install(&mut stream, machine, old.encode(), applied.index, record)?;
         }
         Ok((stream.summary(&old), applied))
+    }
+}
+
+impl Restart {
+    /// The log ID and the cluster version with which a log continues the state `old`. All members
+    /// must get the same, so no clock is read here (`member/restored.rs`).
+    fn after(self, old: &AppliedState) -> (LogId, Versions) {
+        let LogId { index, term } = old.applied;
+        let skip = |steps| Index((index.0 / RESTORED_INDEX_STEP + steps) * RESTORED_INDEX_STEP);
+        let Restart::Dated { earlier_restores } = self else {
+            return (LogId { index: skip(1), term: term.after_restore(None) }, old.versions());
+        };
+
+        let earlier_restores = u64::from(earlier_restores);
+        let date_ms = term.date_ms().unwrap_or(0) + earlier_restores * DATE_STEP_MS;
+        let fingerprint = mix(mix(old.hash, index.0), old.time_ms);
+        let term = term.after_restore(Some(CALENDAR_EPOCH_MS + date_ms)).marked_with(fingerprint);
+        (LogId { index: skip(earlier_restores + 1), term }, old.versions().with_dated_histories())
     }
 }
 

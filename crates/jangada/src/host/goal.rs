@@ -97,11 +97,15 @@ impl GoalContext<'_> {
 
     /// Begins to open the initial member of a new group, which is its only voter. Returns `false`
     /// if this host already has a member or a tombstone with the group's ID.
-    pub(crate) fn open_initial_member(&mut self, backup: Option<Backup>) -> bool {
+    pub(crate) fn open_initial_member(&mut self, mut backup: Option<Backup>) -> bool {
         if self.state().is_some() {
             return false;
         }
         let place = Place { group: self.group, member: member_id(1, self.shared().host_id()) };
+        if let Some(backup) = backup.as_mut().filter(|_| self.members.history_clock_ms().is_some())
+        {
+            backup.set_dated();
+        }
         let contents = backup.map_or(Contents::Nothing, Contents::Backup);
         self.members.open(place, Origin::Bootstrap, contents);
         true

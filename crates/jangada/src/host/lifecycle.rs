@@ -300,6 +300,7 @@ impl Members {
     /// If the member is closing already, `after` replaces the earlier action, unless that action is
     /// a removal. A removal can only become a deletion, and only until the tombstone is requested.
     pub(super) fn close_member(&mut self, key: Key, after: AfterClosing) {
+        let clock_ms = self.history_clock_ms();
         let slot = &mut self.table[key];
         let place = slot.place;
         let is_deleted = match after {
@@ -315,7 +316,7 @@ impl Members {
             false => StopReason::Removed(self.shared.host_id()),
         });
         slot.last_term = match after {
-            AfterClosing::Force(_) => slot.term().next_history(),
+            AfterClosing::Force(_) => slot.term().after_force(clock_ms),
             AfterClosing::Remove { .. } | AfterClosing::Fail(_) => slot.term(),
         };
         let before = std::mem::replace(&mut slot.stage, Stage::Closing(after));
@@ -360,7 +361,8 @@ impl Members {
         self.table[key].stage = match *after {
             AfterClosing::Fail(ref description) => Stage::Failed(description.clone()),
             AfterClosing::Force(ref command) => {
-                let origin = Origin::Forced { time_ms: 0, command: command.clone() };
+                let clock_ms = self.history_clock_ms();
+                let origin = Origin::Forced { time_ms: 0, clock_ms, command: command.clone() };
                 self.begin_opening(place, origin, Contents::Stored)
             }
             AfterClosing::Remove { is_deleted } => {

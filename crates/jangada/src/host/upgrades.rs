@@ -10,7 +10,7 @@
 
 use super::members::Members;
 use super::peers::HostChange;
-use crate::machine::versions::{Versions, supports};
+use crate::machine::versions::{DATED_HISTORIES_LEVEL, Versions, supports};
 use crate::member::{Event, GroupEvent};
 
 /// What every program supports.
@@ -48,6 +48,12 @@ impl Members {
         if !supports(self.agreed_level, level) {
             self.announce(HostChange::Agreed(level));
         }
+    }
+
+    /// The time by which a new [history](jangada_raft::Term::history) of a group is dated, in Unix
+    /// milliseconds. `None` until all hosts support that.
+    pub(super) fn history_clock_ms(&self) -> Option<u64> {
+        supports(self.agreed_level, DATED_HISTORIES_LEVEL).then_some(self.now.wall_ms)
     }
 
     pub(super) fn level_agreed(&mut self, level: u16) {

@@ -13,6 +13,7 @@ use jangada_net::{MemberInfo, MemberList, PeerListener, Security, TransportLimit
 use jangada_raft::{Configuration, Index, NodeId};
 use jangada_wal::FileDisk;
 
+use crate::identity::forced::ForceCheck;
 use crate::log::store::LogStore;
 use crate::member::{Options, Witnesses};
 
@@ -70,25 +71,22 @@ pub struct Config {
     /// them begins one, so the caller must have made sure that there is none.
     pub witnesses: Option<Witnesses>,
     /// Makes this member the only voter, with the contents of its log, after a permanent quorum
-    /// loss. The other members must never run again with their old data. Nothing changes for a
-    /// member that is alone already.
+    /// loss. The other members must never run again with their old data. A member that is alone
+    /// already begins a new history too, since its directory may be an older copy.
     ///
     /// On a host with further groups, this forces only the root group. The other groups keep their
     /// members and their data, but can no longer reach the hosts that were given up. Each group
     /// that has thereby lost its quorum needs
     /// [`force_single_member`](crate::raw::Groups::force_single_member).
     pub force_new_cluster: bool,
-    /// With `force_new_cluster`: a command, of version 1, that tells the state machine that writes
-    /// may be lost, for example so that it skips the numbers that they have used. It reaches the
-    /// log atomically with the new configuration, before any proposal. A member that is alone
-    /// already appends it too, since its directory may be an older copy.
-    pub force_command: Option<Vec<u8>>,
+    /// With `force_new_cluster`: a last check of the log.
+    pub force_check: Option<ForceCheck>,
     /// An index that this member is known to have applied, from a record outside its log; 0 if
-    /// there is none. A built-in log that ends earlier is an older copy, so a member with peers
-    /// then recovers from them without voting.
+    /// there is none. A built-in log that ends earlier is an older copy. A member with peers then
+    /// recovers from them without voting, and one without begins a new history.
     pub known_applied: Index,
-    /// For [`restore`](crate::raw::restore): how often any backup was restored since this one was made.
-    /// It keeps indexes and terms rising. All members need the same number. Overestimating is safe.
+    /// For [`restore`](crate::raw::restore) with a clock that may be behind: how often any backup
+    /// was restored since this one was made. All members need the same number.
     pub earlier_restores: u16,
     /// The addresses at which others should find this member; if empty, its addresses in `members`.
     /// If the log lists others, the newer ones count and the log is corrected. These are newer if
@@ -174,7 +172,7 @@ impl Config {
             initial_cluster_state: InitialClusterState::Bootstrap,
             witnesses: Some(Witnesses::default()),
             force_new_cluster: false,
-            force_command: None,
+            force_check: None,
             known_applied: Index(0),
             earlier_restores: 0,
             advertised: Vec::new(),

@@ -5,8 +5,8 @@
 //! ([`Configuration::forced`]). Once that is applied, the others count as removed. Committed
 //! entries that this member lacks are lost. Its uncommitted entries are committed, since they may
 //! have been acknowledged. The forced entry begins a [history](Term::history): its term jumps to
-//! the next block of terms, by which any reader of the log can tell that entries may be lost.
-//! Client sessions end there.
+//! a block of terms that is dated by the clock, by which any reader of the log can tell that
+//! entries may be lost. Client sessions end there.
 //!
 //! # Lowering the term
 //!
@@ -22,12 +22,13 @@ use std::time::Duration;
 
 use jangada_net::handshake::checksum_of;
 use jangada_net::{Presence, Security, host_port, presence};
-use jangada_raft::{Configuration, HardState, Index, NodeId, TERM_JUMP_MAX, Term};
+use jangada_raft::{Configuration, HardState, Index, LogId, NodeId, Term};
 use jangada_wal::{Batch, BatchPriority, Disk, Identity, Recovered, Wal, WalError};
 
 use super::addresses::OwnAddresses;
 use super::record::StateRecord;
 use crate::log::forced::{Decision, append_without_election, begin_history};
+use crate::log::last_time_ms;
 use crate::machine::applied_state::{AppliedState, MetadataError, members_of};
 use crate::member::is_removed;
 use crate::member::metadata::MemberMetadata;
@@ -86,6 +87,9 @@ pub enum ForceError {
         /// The address of that port.
         address: String,
     },
+    /// The [`ForceCheck`] has objected, for this reason.
+    #[error("{0}")]
+    Vetoed(String),
     /// This member is quarantined.
     #[error("this member's state differed from what a majority of the members had: {OTHER_WAYS}")]
     Quarantined,
@@ -150,57 +154,54 @@ pub struct Force<'a> {
     pub own: NodeId,
     /// Its addresses; if empty, those in the log.
     pub addresses: &'a [String],
-    /// See [`Config::force_command`](crate::raw::Config::force_command).
-    pub command: Option<&'a [u8]>,
+    /// The present time, in Unix milliseconds.
+    pub clock_ms: u64,
 }
 
-/// Makes a member the only one. `check_gone` fails if another member runs. Returns the removed
-/// members.
+/// The end of a log that is about to be forced.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LogEnd {
+    /// Its last entry.
+    pub last: LogId,
+    /// The cluster time of that entry, in Unix milliseconds.
+    pub time_ms: u64,
+}
+
+/// Compares a log with what else is known of its cluster, such as backups, before a new cluster is
+/// forced. It returns a time in Unix milliseconds before which the new history must not be dated,
+/// whatever the clock says, or why the recovery must not take place.
+pub type ForceCheck = Box<dyn Fn(LogEnd) -> Result<u64, String> + Send + Sync>;
+
+/// Makes a member the only one, in a new history. `check` gets the members so far. It fails if one
+/// of them runs, and otherwise returns what a [`ForceCheck`] does. Returns the removed members.
+///
+/// A member that is alone already begins a history too, because its directory may be an older copy.
 ///
 /// # Errors
 /// See [`ForceError`]. The log is then unchanged.
 pub fn force_single_member<D: Disk + Clone>(
-    Force { own, addresses, command }: Force<'_>,
+    Force { own, addresses, clock_ms }: Force<'_>,
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied_state: &AppliedState,
-    check_gone: impl FnOnce(&Configuration) -> Result<(), ForceError>,
+    check: impl FnOnce(&Configuration, LogEnd) -> Result<u64, ForceError>,
 ) -> Result<Vec<NodeId>, ForceError> {
     let metadata = check_fit_to_continue(own, recovered, applied_state)?;
+    let time_ms = last_time_ms(wal, recovered).map_err(ForceError::Log)?.max(applied_state.time_ms);
+    let end = LogEnd { last: recovered.range.last_log_id(), time_ms };
+    let clock_ms = Some(clock_ms.max(check(&recovered.configuration, end)?));
 
     let mut others: Vec<NodeId> = members_of(&recovered.configuration).collect();
     others.sort_unstable();
     others.dedup();
     others.retain(|member| *member != own);
-    let is_alone = others.is_empty() && recovered.configuration.voters == [own];
-    if !is_alone {
-        check_gone(&recovered.configuration)?;
-    }
 
     // This comes before any new entry, which would otherwise keep the inflated term in the log.
     reset_inflated_term(own, wal, recovered, applied_state).map_err(ForceError::Log)?;
 
-    // A member that is alone already needs no new configuration. It still appends the command,
-    // which tells the state machine that writes may be lost, because its directory may be an older
-    // copy. But if it repeats a start that was interrupted, it must not append the command a second
-    // time.
-    let mut decisions = Vec::new();
-    if !is_alone {
-        let configuration = forced_configuration(own, addresses, &recovered.configuration);
-        decisions.push(Decision::Configuration(configuration));
-    }
-    if let Some(command) = command {
-        let command = Decision::Command(command.to_vec());
-        let is_appended =
-            is_alone && ends_with(wal, recovered, &command).map_err(ForceError::Log)?;
-        if !is_appended {
-            decisions.push(command);
-        }
-    }
-    if !decisions.is_empty() {
-        begin_history(wal, recovered, applied_state.time_ms, decisions).map_err(ForceError::Log)?;
-    }
-
+    let configuration = forced_configuration(own, addresses, &recovered.configuration);
+    let decisions = vec![Decision::Configuration(configuration)];
+    begin_history(wal, recovered, time_ms, clock_ms, decisions).map_err(ForceError::Log)?;
     end_recovery(metadata, wal, recovered).map_err(ForceError::Log)?;
     Ok(others)
 }
@@ -255,25 +256,6 @@ fn forced_configuration(
     }
 }
 
-/// Whether an earlier start has appended `decision`, and ended before the member ran. A member that
-/// runs appends a no-op as soon as it leads.
-fn ends_with<D: Disk>(
-    wal: &Wal<D>,
-    recovered: &Recovered,
-    decision: &Decision,
-) -> Result<bool, WalError> {
-    let last = recovered.range.last;
-    let is_empty = last == recovered.range.prev.index;
-    if is_empty {
-        return Ok(false);
-    }
-    let (kind, _, payload) = decision.encode();
-    let entries = wal.read(last, last, 1)?;
-    Ok(entries
-        .last()
-        .is_some_and(|entry| entry.kind() == kind && entry.payload()[..] == payload[..]))
-}
-
 /// Clears the mark of a *rolled-back* disk, one that has turned out to be an older image. The mark
 /// keeps the member from voting, so it could never lead. By forcing, the operator accepts what the
 /// member has forgotten. This must follow the forced entry, or a crash in between would let the
@@ -313,7 +295,7 @@ fn reset_inflated_term<D: Disk + Clone>(
 ) -> Result<(), WalError> {
     let last = recovered.range.last_log_id();
     let before = recovered.hard_state.term;
-    if before.0 <= last.term.0.saturating_add(TERM_JUMP_MAX) {
+    if before <= last.term.plausible_max() {
         return Ok(());
     }
 
@@ -332,7 +314,7 @@ fn reset_inflated_term<D: Disk + Clone>(
 
 /// Compares the addresses that this member advertises with those that the configuration in its log
 /// lists for it. Peers normally have the list corrected. The only member of a cluster has none, so
-/// its log is corrected here.
+/// its log is corrected here. `clock_ms` is the present time, in Unix milliseconds.
 ///
 /// # Errors
 /// The disk fails.
@@ -343,10 +325,11 @@ pub fn own_list_entry<D: Disk>(
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied_state: &AppliedState,
+    clock_ms: u64,
 ) -> Result<OwnAddresses, WalError> {
     let listed = recovered.configuration.addresses.get(&id).map_or(&[][..], |listed| listed);
     let own = OwnAddresses::open(advertised, listed, record).map_err(WalError::Io)?;
-    match move_alone(id, &own, wal, recovered, applied_state) {
+    match move_alone(id, &own, wal, recovered, applied_state, clock_ms) {
         Ok(_) => Ok(own),
         // A full disk must not keep the member from starting.
         Err(error @ (WalError::Full | WalError::Reserved)) => {
@@ -364,6 +347,7 @@ fn move_alone<D: Disk>(
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied_state: &AppliedState,
+    clock_ms: u64,
 ) -> Result<bool, WalError> {
     // With any other member, even a learner, the change must be an ordinary entry of a leader.
     let newest = &recovered.configuration;
@@ -387,11 +371,14 @@ fn move_alone<D: Disk>(
     }
 
     // The only voter would win the next term's election anyway. No entry is lost, so unlike a
-    // forced recovery this begins no new history.
+    // forced recovery this begins no new history. But the first entry after a restore dates one.
     let mut configuration = newest.clone();
     configuration.addresses.insert(own, addresses.advertised().to_vec());
     let decisions = vec![Decision::Configuration(configuration)];
-    let term = Term(recovered.hard_state.term.0 + 1);
+    let term = match recovered.range.last_log_id().is_restored() {
+        true => recovered.hard_state.term.after_restore(Some(clock_ms)),
+        false => Term(recovered.hard_state.term.0 + 1),
+    };
     let time_ms = applied_state.time_ms;
     append_without_election(term, BatchPriority::Ordinary, wal, recovered, time_ms, decisions)?;
     Ok(true)
@@ -400,16 +387,17 @@ fn move_alone<D: Disk>(
 #[cfg(test)]
 mod tests {
     use jangada_entry::{EntryBuilder, EntryType, ProposalId};
-    use jangada_raft::LogId;
+    use jangada_raft::CALENDAR_EPOCH_MS;
     use jangada_wal::{MemoryDisk, Options};
 
     use super::*;
 
     const OWN: NodeId = NodeId(3);
 
-    const SECOND_HISTORY: Term = Term(1_000_000_000);
+    /// The first term of a first forced recovery at the time of [`FORCE`].
+    const SECOND_HISTORY: Term = Term(200_000_008_001_000_000);
 
-    const FORCE: Force<'_> = Force { own: OWN, addresses: &[], command: None };
+    const FORCE: Force<'_> = Force { own: OWN, addresses: &[], clock_ms: CALENDAR_EPOCH_MS + 8000 };
 
     fn three() -> Configuration {
         let at = |id: u64| (NodeId(id), Vec::new());
@@ -456,7 +444,7 @@ mod tests {
             &mut wal,
             &mut recovered,
             &applied_state,
-            |_| Ok(()),
+            |_, _| Ok(0),
         );
         assert_eq!(given_up.expect("a sound log"), [1, 2].map(NodeId));
         drop(wal);
@@ -468,9 +456,10 @@ mod tests {
         assert_eq!((again.hard_state.term, again.hard_state.vote), (SECOND_HISTORY, Some(OWN)));
         let before = (&recovered.configurations, &recovered.range, recovered.hard_state);
         assert_eq!(before, (&again.configurations, &again.range, again.hard_state));
-        let given_up = force_single_member(FORCE, &mut wal, &mut again, &applied_state, |_| Ok(()));
+        let given_up =
+            force_single_member(FORCE, &mut wal, &mut again, &applied_state, |_, _| Ok(0));
         assert_eq!(given_up.expect("a sound log"), [], "it is alone already");
-        assert_eq!(wal.last_log_id().index, Index(5));
+        assert!(wal.last_log_id().term.is_forced_since(SECOND_HISTORY), "it may be an older copy");
     }
 
     /// A forced member may stop after it has applied an old removal, and before the forced entry.
@@ -482,7 +471,7 @@ mod tests {
         let applied = LogId { index: Index(4), term: Term(5) };
         let removed = AppliedState { applied, membership, ..AppliedState::default() };
         let mut force = |state: &AppliedState| {
-            force_single_member(FORCE, &mut wal, &mut recovered, state, |_| Ok(()))
+            force_single_member(FORCE, &mut wal, &mut recovered, state, |_, _| Ok(0))
         };
         assert!(matches!(force(&removed), Err(ForceError::Removed)));
         force(&AppliedState::default()).expect("the removal is not applied yet");
@@ -490,20 +479,18 @@ mod tests {
     }
 
     #[test]
-    fn the_command_follows_the_configuration_and_an_interrupted_start_does_not_repeat_it() {
-        let (disk, wal, _) = log(4);
-        drop(wal);
-        let force = Force { command: Some(b"skip"), ..FORCE };
-        for _ in 0..2 {
-            let (mut wal, mut recovered) = open(&disk);
-            let state = AppliedState::default();
-            force_single_member(force, &mut wal, &mut recovered, &state, |_| Ok(()))
-                .expect("a sound log");
-            assert_eq!((recovered.range.last, recovered.configurations[0].0), (Index(6), Index(5)));
-            let entries = wal.read(Index(5), Index(6), u64::MAX).expect("a sound log");
-            assert_eq!(entries[1].kind(), EntryType::Command);
-            assert_eq!(entries[1].payload()[..], *b"skip");
-        }
+    fn the_check_sees_the_end_of_the_log_and_can_refuse_or_date_the_history() {
+        let (_, mut wal, mut recovered) = log(4);
+        let state = AppliedState::default();
+        let refuse = |_: &Configuration, end| Err(ForceError::Vetoed(format!("{end:?}")));
+        let error = force_single_member(FORCE, &mut wal, &mut recovered, &state, refuse);
+        let end = LogEnd { last: wal.last_log_id(), time_ms: 1000 };
+        assert_eq!(error.expect_err("it is refused").to_string(), format!("{end:?}"));
+        assert_eq!(end.last.index, Index(4), "nothing is written");
+
+        let later = |_: &Configuration, _| Ok(CALENDAR_EPOCH_MS + 16_000);
+        force_single_member(FORCE, &mut wal, &mut recovered, &state, later).expect("a sound log");
+        assert_eq!(wal.last_log_id().term.date_ms(), Some(16_001));
     }
 
     #[test]
@@ -517,7 +504,7 @@ mod tests {
         let applied = LogId { index: Index(2), term: Term(5) };
         let applied_state = AppliedState { applied, ..AppliedState::default() };
         let given_up =
-            force_single_member(FORCE, &mut wal, &mut recovered, &applied_state, |_| Ok(()));
+            force_single_member(FORCE, &mut wal, &mut recovered, &applied_state, |_, _| Ok(0));
         assert_eq!(given_up.expect("a sound log"), [1, 2].map(NodeId));
         drop(wal);
         let opened = Wal::open(disk, Options::default(), applied.index);
@@ -538,7 +525,7 @@ mod tests {
         let applied_state = AppliedState::default();
         let moved = OwnAddresses::default().started(&at("new:1"), &at("old:1"));
         let mut start = |recovered: &mut Recovered| {
-            move_alone(OWN, &moved, &mut wal, recovered, &applied_state).expect("in memory")
+            move_alone(OWN, &moved, &mut wal, recovered, &applied_state, 0).expect("in memory")
         };
         assert!(!start(&mut recovered), "others have to find it first");
         let addresses = [(OWN, at("old:1"))].into();
@@ -558,7 +545,7 @@ mod tests {
             change(&mut recovered);
             let applied_state = AppliedState::default();
             let error =
-                force_single_member(FORCE, &mut wal, &mut recovered, &applied_state, |_| Ok(()));
+                force_single_member(FORCE, &mut wal, &mut recovered, &applied_state, |_, _| Ok(0));
             let error = error.expect_err("something is lost").to_string();
             assert!(error.contains(expect), "{error}");
             assert_eq!(wal.last_log_id().index, Index(4), "nothing is written");

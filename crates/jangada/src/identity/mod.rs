@@ -12,7 +12,7 @@ pub(crate) mod record;
 
 pub use addresses::{Move, Moves, OwnAddresses};
 pub use boots::Boots;
-pub use forced::{Force, force_single_member, own_list_entry};
+pub use forced::{Force, ForceCheck, LogEnd, force_single_member, own_list_entry};
 pub use keys::create_identity;
 pub use own_state::OwnState;
 pub use peers::{Contacts, Directory};

@@ -17,9 +17,9 @@ use crate::member::metadata::MemberMetadata;
 const OTHER_WAYS: &str = "continue from another remaining member, or restore a backup";
 
 /// Makes a hosted member the only voter of its group. `applied` is the last entry that its state
-/// machine holds durably, and `time_ms` the cluster time there. After a full disk or a crash, this
-/// may be repeated. `command` comes before the new configuration, so a member that has applied the
-/// configuration has applied the command too.
+/// machine holds durably, and `time_ms` the cluster time there. `clock_ms` dates the new history.
+/// After a full disk or a crash, this may be repeated. `command` comes before the new
+/// configuration, so a member that has applied the configuration has applied the command too.
 ///
 /// A *recovering* member, one that may have lost acknowledged entries, is accepted, unlike in the
 /// root group. The members of a host share one log, so a single fault can mark them all as
@@ -31,7 +31,7 @@ pub(super) fn force_hosted<D: Disk>(
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied: Index,
-    time_ms: u64,
+    (time_ms, clock_ms): (u64, Option<u64>),
     command: Option<Vec<u8>>,
 ) -> Result<Result<(), String>, WalError> {
     let metadata = match check_fit_to_continue(recovered, applied) {
@@ -46,7 +46,7 @@ pub(super) fn force_hosted<D: Disk>(
     if recovered.configuration != alone {
         let command = command.map(Decision::Command);
         let decisions = command.into_iter().chain([Decision::Configuration(alone)]).collect();
-        begin_history(wal, recovered, time_ms, decisions)?;
+        begin_history(wal, recovered, time_ms, clock_ms, decisions)?;
     }
 
     // Two marks keep a member from voting: that it recovers lost entries, and that its disk was
@@ -95,7 +95,7 @@ pub(crate) enum Decision {
 
 impl Decision {
     /// The entry's type, the version of its payload, and the payload.
-    pub(crate) fn encode(&self) -> (EntryType, u16, Vec<u8>) {
+    fn encode(&self) -> (EntryType, u16, Vec<u8>) {
         match self {
             Decision::Configuration(configuration) => {
                 let payload = encode_configuration(configuration);
@@ -107,14 +107,16 @@ impl Decision {
 }
 
 /// Appends the entries of a forced recovery, with which the next [history](Term::history) begins: a
-/// new block of terms, which shows that committed entries may be lost before it.
+/// new block of terms, which shows that committed entries may be lost before it. See
+/// [`Term::after_force`] for `clock_ms`.
 pub(crate) fn begin_history<D: Disk>(
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied_time_ms: u64,
+    clock_ms: Option<u64>,
     decisions: Vec<Decision>,
 ) -> Result<(), WalError> {
-    let term = recovered.hard_state.term.next_history();
+    let term = recovered.hard_state.term.after_force(clock_ms);
     append_without_election(
         term,
         BatchPriority::Essential,
@@ -139,6 +141,7 @@ pub(crate) fn append_without_election<D: Disk>(
     let own = NodeId(recovered.identity.member);
     let group = recovered.identity.group;
     let last = recovered.range.last_log_id();
+    assert!(!last.is_restored() || term.history() > last.term.history(), "the history is dated");
 
     // The entries take the latest cluster time that is known, so that the time does not go back.
     let time_ms = last_time_ms(wal, recovered)?.max(applied_time_ms);

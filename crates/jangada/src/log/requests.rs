@@ -63,6 +63,8 @@ pub enum Origin {
         /// The cluster time of the last applied entry, in milliseconds since the Unix epoch. The
         /// entry that forces the group must not have an earlier one.
         time_ms: u64,
+        /// The host's time, by which the new history is [dated](Term::after_force).
+        clock_ms: Option<u64>,
         /// The payload of a command of version 1, which is appended together with that entry.
         command: Option<Vec<u8>>,
     },

@@ -390,9 +390,14 @@ impl<D: Disk> SharedLog<D> {
             Err(error) => return Ok(Err(error.to_string())),
         };
         let applied = last_applied.applied.index;
-        if let Origin::Forced { time_ms, command } = origin
-            && let Err(reason) =
-                force_hosted(&mut self.wal, &mut recovered, applied, *time_ms, command.clone())?
+        if let Origin::Forced { time_ms, clock_ms, command } = origin
+            && let Err(reason) = force_hosted(
+                &mut self.wal,
+                &mut recovered,
+                applied,
+                (*time_ms, *clock_ms),
+                command.clone(),
+            )?
         {
             return Ok(Err(reason));
         }

@@ -120,7 +120,7 @@ fn a_loss_marks_each_hosted_member_until_it_has_recovered_or_is_forced() {
     let recovered = open(&mut second, a, Origin::Existing).unwrap();
     assert_eq!((recovered.recovering, recovered.recovered_at), (false, Index(1)));
     assert!(open(&mut second, b, Origin::Existing).unwrap().recovering);
-    let force = Origin::Forced { time_ms: 2000, command: Some(b"first".to_vec()) };
+    let force = Origin::Forced { time_ms: 2000, clock_ms: None, command: Some(b"first".to_vec()) };
     let forced = open(&mut second, b, force.clone()).unwrap();
     assert_eq!(forced.range.last, Index(3), "the command and the configuration follow entry 1");
     assert!(forced.configuration.forced && !forced.recovering);

@@ -73,11 +73,12 @@ pub trait StateMachine: Send + 'static {
     type Reply: Send + 'static;
 
     /// The newest command encoding that [`StateMachine::apply`] understands, from 1 to
-    /// [`COMMAND_VERSION_MAX`](crate::raw::COMMAND_VERSION_MAX). It must understand all earlier ones,
-    /// too ([`jangada_entry::Header::version`]).
+    /// [`COMMAND_VERSION_MAX`](crate::raw::COMMAND_VERSION_MAX). It must understand all earlier
+    /// ones, too ([`jangada_entry::Header::version`]).
     ///
     /// Newer commands are rejected until all members support them. Then the [cluster's command
-    /// version](crate::raw::Handle::command_version) rises, and members can no longer be downgraded.
+    /// version](crate::raw::Handle::command_version) rises, and members can no longer be
+    /// downgraded.
     const COMMAND_VERSION: u16 = 1;
 
     /// The number of entries between calls of [`StateMachine::checksum`]. It must never change in a
@@ -95,6 +96,15 @@ pub trait StateMachine: Send + 'static {
 
     /// Applies committed commands in order and pushes one result for each.
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Self::Reply>>);
+
+    /// Tells that committed entries may be lost, because the next batch is the first after a
+    /// restore or a forced recovery. A state machine that gives out rising numbers must skip those
+    /// that the lost entries may have used. All members get the call at the same entry, and its
+    /// effect belongs to that batch.
+    ///
+    /// `date_ms` is the [date](jangada_raft::Term::date_ms) of the new history. A state machine
+    /// that wraps another must pass this call on.
+    fn begin_history(&mut self, _date_ms: u64) {}
 
     /// Applies a batch and ends it. The member calls only this method, which by default calls
     /// [`StateMachine::apply`] and then [`StateMachine::end_batch`].
@@ -168,8 +178,8 @@ pub trait StateMachine: Send + 'static {
 
     /// The entries up to `index` are committed, and durable in this member's log.
     ///
-    /// After [`Handle::stop`](crate::raw::Handle::stop), an [inline](Placement::Inline) state machine
-    /// still gets this call for all that it has applied, unless the log's disk is full.
+    /// After [`Handle::stop`](crate::raw::Handle::stop), an [inline](Placement::Inline) state
+    /// machine still gets this call for all that it has applied, unless the log's disk is full.
     fn log_durable(&mut self, _index: Index) {}
 
     /// Whether a write stall is near. A leader then holds new commands back, but applies those in

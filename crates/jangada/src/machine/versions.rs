@@ -7,10 +7,14 @@ use crate::machine::StateMachine;
 
 /// This program's feature level. Each new format or command raises it, and is used only once the
 /// cluster has reached that level.
-pub const FEATURE_LEVEL: u16 = 2;
+pub const FEATURE_LEVEL: u16 = 3;
 
 /// The cluster version from which a follower's request for a read index carries its confirmation.
 pub(crate) const CONFIRMED_READS_LEVEL: u16 = 2;
+
+/// The cluster version from which a restore or a forced recovery begins a dated
+/// [history](jangada_raft::Term::history).
+pub const DATED_HISTORIES_LEVEL: u16 = 3;
 
 /// The highest [`StateMachine::COMMAND_VERSION`], since it is encoded in one byte.
 pub const COMMAND_VERSION_MAX: u16 = 256;
@@ -55,6 +59,11 @@ impl Versions {
             feature_level: self.feature_level.min(other.feature_level),
             commands: self.commands.min(other.commands),
         }
+    }
+
+    /// These versions, or those that a dated history needs if they are higher.
+    pub(crate) fn with_dated_histories(self) -> Versions {
+        self.raised(Versions { feature_level: DATED_HISTORIES_LEVEL, commands: 1 })
     }
 
     /// The higher of each version.

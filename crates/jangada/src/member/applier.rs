@@ -121,6 +121,10 @@ impl<M: StateMachine> Applier<M> {
         if is_due && let Some(checksum) = machine.checksum(state.versions().commands) {
             state.hash = mix(state.hash, checksum);
         }
+        let begun = entries.first().and_then(|first| first.log_id().begins_history(state.applied));
+        if let Some(date_ms) = begun {
+            machine.begin_history(date_ms);
+        }
         let is_command = |entry: &&Entry| entry.kind() == EntryType::Command;
         let only_commands: Vec<Entry>;
         let completes_split = state.pending_split().is_some();

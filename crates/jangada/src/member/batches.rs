@@ -6,7 +6,7 @@
 //! 2. No entry is applied after an entry that raises the cluster version above what this program
 //!    supports.
 //! 3. An entry at which the checksum is due begins a batch, so that all members checksum the same
-//!    state.
+//!    state. So does the first entry of a history, of which the state machine is told before.
 //! 4. An entry that splits or deletes a hosted group ends its batch. Nothing is applied after a
 //!    deletion, and after a split only once that is established.
 
@@ -46,6 +46,8 @@ pub(super) fn batch_len<M: StateMachine>(entries: &[Entry]) -> usize {
     let Some(first) = entries.first() else { return 0 };
     let until_checksum = M::CHECKSUM_INTERVAL - first.log_id().index.0 % M::CHECKSUM_INTERVAL;
     let len = entries.len().min(usize::try_from(until_checksum).unwrap_or(usize::MAX));
+    let history = first.log_id().term.history();
+    let len = entries[..len].partition_point(|entry| entry.log_id().term.history() == history);
     let ends_batch = |entry: &Entry| {
         matches!(entry.kind(), EntryType::Version | EntryType::Split | EntryType::Delete)
     };

@@ -416,6 +416,16 @@ pub enum StopReason {
         /// The leader that lacks them.
         leader: NodeId,
     },
+    /// This member was restored from another backup than the members that have elected a leader.
+    #[error(
+        "this member was restored from another backup than its leader {leader}, or with another \
+         count of earlier restores, so it has stopped; keep its backup, and restore all members \
+         from the one that you want"
+    )]
+    OtherBackup {
+        /// That leader.
+        leader: NodeId,
+    },
     /// The cluster version has risen above what this program supports.
     #[error(
         "the cluster version is {}, but this program supports only versions up to {}, so it has \

@@ -195,6 +195,9 @@ impl<M: StateMachine> Member<M> {
             {
                 self.collect_grant(from, grant);
             }
+            Message::PreVoteResponse(grant) if grant.granted && self.awaits_date() => {
+                self.date_history_after_grant();
+            }
             message => self.input(Input::Receive { from, message }),
         }
     }

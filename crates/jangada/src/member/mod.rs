@@ -43,6 +43,7 @@ mod reads;
 mod received;
 mod recovery;
 mod requests;
+mod restored;
 mod running_count;
 mod sending;
 mod snapshots;
@@ -462,6 +463,7 @@ impl<M: StateMachine> Member<M> {
                 return;
             }
             self.begin_pre_vote_round();
+            self.date_history_if_alone();
         }
         if timer == Timer::Heartbeat {
             self.note_quorum_contact();

@@ -109,6 +109,9 @@ impl<M: StateMachine> Member<M> {
             }
             return;
         }
+        if self.rejects_other_backup(from, &message) {
+            return;
+        }
         if self.shows_rollback(from, &message) {
             self.rolled_back(from);
         }

@@ -70,8 +70,12 @@ impl<M: StateMachine> Member<M> {
             false => self.levels.peers.get(&id).copied().unwrap_or(0),
         };
         let supported = members_of(configuration).map(supported).map(Versions::decode);
-        let common =
-            supported.fold(Versions::decode(self.levels.ceiling), Versions::common).encode();
+        let mut ceiling = Versions::decode(self.levels.ceiling);
+        // An older program would apply a dated history differently, so no hold may let it return.
+        if self.raft.term().date_ms().is_some() {
+            ceiling = ceiling.with_dated_histories();
+        }
+        let common = supported.fold(ceiling, Versions::common).encode();
         let wanted = (self.raft.term(), common);
         if supports(cluster, common) || self.levels.proposed == wanted {
             return;

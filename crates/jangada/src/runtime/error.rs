@@ -40,8 +40,8 @@ pub enum NodeError {
     /// The log belongs to another member or cluster.
     #[error(
         "the log in {} belongs to member {:x} of cluster {:x}, group {}, but this is member {:x} \
-         of cluster {:x}, group {}; start it with the settings it was created with, or give this \
-         member an empty data directory",
+         of cluster {:x}, group {}; keep the directory, and start the member with the IDs that it \
+         was created or restored with",
         directory.display(),
         found.member,
         found.cluster,

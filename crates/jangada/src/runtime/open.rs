@@ -331,9 +331,11 @@ fn recover_wal(
     if members > 0 && groups.is_none() {
         return Err(NodeError::HasGroups { directory: config.log_directory.clone(), members });
     }
-    force(config, log.wal_mut(), &mut recovered, applied_state)?;
     let has_peers = members_of(&recovered.configuration).any(|member| member != config.id);
-    if has_peers && recovered.range.last < config.known_applied {
+    let is_older_copy = recovered.range.last < config.known_applied;
+    if config.force_new_cluster || is_older_copy && !has_peers {
+        force(config, log.wal_mut(), &mut recovered, applied_state)?;
+    } else if is_older_copy {
         if groups.is_some() {
             let mut requests = VecDeque::from([LogRequest::MarkLoss]);
             log.serve(&mut requests, &mut Vec::new()).map_err(NodeError::Read)?;
@@ -343,8 +345,17 @@ fn recover_wal(
         write_metadata(&marked, log.wal_mut(), &mut recovered).map_err(NodeError::Read)?;
     }
     let (advertised, wal) = (config.advertised_addresses(), log.wal_mut());
-    let own = own_list_entry(config.id, &advertised, record, wal, &mut recovered, applied_state)
-        .map_err(NodeError::Read)?;
+    let clock_ms = Clock::start().now().wall_ms;
+    let own = own_list_entry(
+        config.id,
+        &advertised,
+        record,
+        wal,
+        &mut recovered,
+        applied_state,
+        clock_ms,
+    )
+    .map_err(NodeError::Read)?;
     let time_ms = last_time_ms(wal, &recovered).map_err(NodeError::Read)?;
     let hosted = log.groups();
     Ok(RecoveredLog { log: OpenLog::Wal(Box::new(log)), recovered, hosted, own, time_ms })
@@ -573,27 +584,37 @@ fn is_left_over(
     Ok(is_another && applied_state.applied == LogId::default() && jangada_wal::is_unused(disk)?)
 }
 
-/// Forces a new cluster if the configuration asks for it, and tells the operator what to do next.
+/// Forces a new cluster, and tells the operator what to do next. A member that is alone on an older
+/// copy of its directory does that unasked, which only begins a new history.
 fn force(
     config: &Config,
     wal: &mut Wal<FileDisk>,
     recovered: &mut Recovered,
     applied_state: &AppliedState,
 ) -> Result<(), NodeError> {
-    if !config.force_new_cluster {
-        return Ok(());
-    }
     let others = Others { seeds: config.seed_addresses(), security: config.security.as_deref() };
     let addresses = config.advertised_addresses();
     let identity = recovered.identity;
-    let check = |known: &Configuration| others.check_gone(&addresses, known, identity);
-    let command = config.force_command.as_deref();
-    let force = Force { own: config.id, addresses: &addresses, command };
+    let check = |known: &Configuration, end| {
+        if members_of(known).any(|member| member != config.id) {
+            others.check_gone(&addresses, known, identity)?;
+        }
+        match &config.force_check {
+            Some(check) if config.force_new_cluster => check(end).map_err(ForceError::Vetoed),
+            _ => Ok(0),
+        }
+    };
+    let clock_ms = Clock::start().now().wall_ms;
+    let force = Force { own: config.id, addresses: &addresses, clock_ms };
     let given_up = force_single_member(force, wal, recovered, applied_state, check);
     let given_up = given_up.map_err(NodeError::Force)?;
+    if !config.force_new_cluster {
+        return Ok(());
+    }
     if given_up.is_empty() {
         tracing::warn!(
-            "this member is the only voter already; remove force_new_cluster from its configuration"
+            "this member is the only voter already, and has only begun a new history; remove \
+             force_new_cluster from its configuration"
         );
     } else {
         let given_up: Vec<_> = given_up.iter().map(ToString::to_string).collect();

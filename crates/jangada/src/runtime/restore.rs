@@ -8,7 +8,7 @@ use jangada_raft::HardState;
 use jangada_wal::{FileDisk, Identity, LogReset, Wal};
 
 pub use crate::driver::restore::RestoreError;
-use crate::driver::restore::{OpenBackup, log_failed};
+use crate::driver::restore::{OpenBackup, Restart, log_failed};
 use crate::handle::backup::BackupSummary;
 use crate::identity::config::{Config, InitialClusterState};
 use crate::identity::keys::create_identity;
@@ -21,8 +21,7 @@ use crate::machine::saved::SavedState;
 ///
 /// Restore the same backup for every member, and then start each as usual. Give the new cluster
 /// another [`Config::cluster`] than the old one, so that surviving old members are rejected.
-/// Indexes and terms continue far above those of the old cluster; if that came of a restore itself,
-/// see [`Config::earlier_restores`].
+/// Terms and fencing tokens continue above those of every earlier cluster.
 ///
 /// # Errors
 /// See [`RestoreError`].
@@ -43,8 +42,8 @@ pub(super) fn restore_into<M: StateMachine>(
     let disk = empty_log(config, machine)?;
     let configuration = config.first_configuration();
     let backup = OpenBackup::open(backup, machine)?;
-    let (summary, applied) =
-        backup.restore(machine, &disk, configuration.clone(), config.earlier_restores)?;
+    let restart = Restart::Dated { earlier_restores: config.earlier_restores };
+    let (summary, applied) = backup.restore(machine, &disk, configuration.clone(), restart)?;
     create_identity(&disk).map_err(log_failed)?;
     let Config { cluster, id, group, .. } = *config;
     let identity = Identity { cluster, member: id.0, incarnation: 0, group };

@@ -126,6 +126,7 @@ fn kind_of_forced_recovery(error: &ForceError) -> NodeErrorKind {
         | ForceError::Corrupted { .. }
         | ForceError::MachineBehind { .. }
         | ForceError::Quarantined
+        | ForceError::Vetoed(_)
         | ForceError::Metadata(_) => NodeErrorKind::Data,
     }
 }
@@ -159,6 +160,7 @@ fn kind_of_stop(reason: &StopReason) -> NodeErrorKind {
         StopReason::Removed(_) | StopReason::Deleted => NodeErrorKind::Removed,
         StopReason::Wiped { .. }
         | StopReason::ClonedDirectory { .. }
+        | StopReason::OtherBackup { .. }
         | StopReason::EntriesLost { .. } => NodeErrorKind::Data,
     }
 }

@@ -270,10 +270,9 @@ impl ConfigBuilder {
         self
     }
 
-    /// For [`Node::restore`](crate::Node::restore): how often any backup was restored since this
-    /// one was made. The count keeps indexes and terms rising, so that no session ID or fencing
-    /// token is used twice. All members need the same number, and overestimating is safe. By
-    /// default 0.
+    /// For [`Node::restore`](crate::Node::restore) on machines whose clocks may be behind: how
+    /// often any backup was restored since this one was made. Fencing tokens then rise without the
+    /// clock's help. All members need the same number, and overestimating is safe. By default 0.
     pub fn earlier_restores(mut self, count: u16) -> Self {
         self.raw.earlier_restores = count;
         self

@@ -200,7 +200,7 @@ impl<S: Replicated> Groups<S> {
 
     /// Creates a new group on `hosts` from a [backup](Handle::backup), and resolves with the
     /// group's ID once all those hosts vote. The group from which the backup was taken is not
-    /// affected, if it still exists. Indexes and terms continue far above those of the backup.
+    /// affected, if it still exists. Fencing tokens continue above those of every earlier group.
     ///
     /// # Errors
     /// [`GroupError::Restore`] if the backup is damaged, is from another kind of state machine, or

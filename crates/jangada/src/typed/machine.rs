@@ -263,12 +263,10 @@ impl Context {
     /// recovery or a restore has given up. Hand it out with a lock or a lease, so that a resource
     /// can refuse a former holder.
     ///
-    /// In a shard, that holds for the commands of one key, across splits and any number of restores
-    /// under the same name in one cluster. Two keys may get the same token. Elsewhere it holds for
-    /// one group, and for a second restore of one backup only with
-    /// [`earlier_restores`](crate::ConfigBuilder::earlier_restores). There it also ends if a second
-    /// member is forced that has taken no part in the first one's recovery, as does the uniqueness
-    /// of [`Context::command_id`].
+    /// That holds for the commands of one group. In a shard it holds for those of one key, also
+    /// across splits, and two keys may get the same token. If a backup is restored twice, or a
+    /// second member is forced that took no part in the first one's recovery, only the clocks can
+    /// order the two. The promise then needs clocks that are right.
     #[must_use]
     pub fn fencing_token(&self) -> FencingToken {
         FencingToken { epoch: self.epoch, index: self.index }

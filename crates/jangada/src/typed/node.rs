@@ -144,8 +144,9 @@ impl<S: Replicated> Node<S> {
     ///
     /// Restore the same backup on every member. Give the new cluster another [cluster
     /// ID](crate::ConfigBuilder::cluster_id) than the old one, so that the new members reject any
-    /// old members that have survived. Indexes and terms continue far above those of the old
-    /// cluster.
+    /// old members that have survived. Terms and fencing tokens continue above those of every
+    /// earlier cluster. Members with different backups elect no leader together, and one whose
+    /// backup is not its leader's stops.
     ///
     /// A backup holds one group, so this restores only the root group of a cluster with groups.
     /// Stop the node afterwards, start it with [`Node::start_with_groups`], and restore each

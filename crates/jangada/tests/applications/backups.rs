@@ -74,6 +74,47 @@ fn check_restore<M: Summing>() {
     assert!(first_restore.term < nodes[0].handle().status().term, "tokens rise again");
 }
 
+fn restore_into(cluster: &Cluster, id: u64, bytes: &[u8]) {
+    restore(bytes, &mut cluster.raw_config(id), cluster.replica::<Sum<1>>(id)).unwrap();
+}
+
+#[test]
+fn each_restore_of_one_backup_has_higher_terms_than_the_one_before() {
+    let old = Cluster::new();
+    let (_, bytes) = backup(&old.start_all::<Sum<1>>()[0]);
+    let mut earlier = Term(0);
+    for _ in 0..2 {
+        let new = Cluster::new();
+        (1..=3).for_each(|id| restore_into(&new, id, &bytes));
+        let nodes = new.start_all::<Sum<1>>();
+        session(&nodes[0]);
+        let term = nodes[0].handle().status().term;
+        assert!(earlier < term);
+        earlier = term;
+    }
+}
+
+#[test]
+fn a_member_with_another_backup_stops_instead_of_serving() {
+    let old = Cluster::new();
+    let nodes = old.start_all::<Sum<1>>();
+    let (_, older) = backup(&nodes[0]);
+    assert_eq!(session(&nodes[0]).propose("abc".into()).wait(), Ok(3));
+    let (_, newer) = backup(&nodes[0]);
+
+    let new = Cluster::new();
+    for (id, bytes) in (1..).zip([&newer, &newer, &older]) {
+        restore_into(&new, id, bytes);
+    }
+    let nodes = new.start_all::<Sum<1>>();
+    assert_eq!(sum(&nodes[0]), 3);
+    until("the stop", || {
+        let read = nodes[2].handle().read(Sum::<1>::sum).wait();
+        assert!(read.is_err(), "it has answered {read:?}");
+        (read == Err(ReadError::Stopped)).then_some(())
+    });
+}
+
 #[test]
 fn a_whole_state_is_restored_with_its_sessions() {
     check_restore::<Sum<1>>();

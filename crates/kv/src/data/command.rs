@@ -42,8 +42,8 @@ pub enum Command {
         physical: bool,
     },
     /// Raises the revision, at most to [`REVISION_MAX`], and compacts the history up to the result.
-    /// After a loss of writes, no revision that clients hold is then used again. A standby ignores
-    /// it, because its revisions are those of its source.
+    /// A standby ignores it. Only logs of the release 0.1.0-rc.1 have this command, after a forced
+    /// recovery.
     BumpRevision {
         /// By how much it rises.
         amount: u64,

@@ -352,6 +352,13 @@ impl WriteHandle {
         Ok(outcomes.pop().expect("machine: one entry has one outcome"))
     }
 
+    /// Raises the revision by `amount`, and compacts the history up to the result. That belongs to
+    /// the open batch. A standby keeps its revision, which is that of its source.
+    pub fn bump_revision(&mut self, amount: u64) {
+        self.assert_not_installing();
+        self.reader.write().bump_revision(amount, 0);
+    }
+
     /// Ends a batch at `applied`. It is persisted atomically with `record`, the member's applied
     /// state, once [`WriteHandle::log_durable`] reaches that index.
     pub fn end_batch(&mut self, applied: u64, record: Bytes) {

@@ -48,6 +48,10 @@ impl From<UnknownLineage> for std::io::Error {
 #[serde(default)]
 pub struct Lineage {
     version: u32,
+    /// A random number that a new cluster draws, and that every history which descends from it
+    /// keeps. `None` until it is drawn.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin: Option<u64>,
     /// `None` until a member that has a backup location has begun one.
     pub timeline: Option<TimelineId>,
     /// When the timeline began, in Unix milliseconds.
@@ -66,7 +70,7 @@ pub struct Lineage {
 
     /// The URL under which the writer has stored `full`.
     #[serde(rename = "folder")]
-    pub(super) url: String,
+    pub url: String,
     /// The newest full backup.
     pub(super) full: Option<Link>,
     /// The newest backup of any kind, which the next incremental backup continues.
@@ -122,7 +126,7 @@ impl Link {
 }
 
 impl Lineage {
-    /// Reads a lineage. No bytes, or neither a timeline nor a parent, give the default one.
+    /// Reads a lineage. No bytes, or none of origin, timeline and parent, give the default one.
     ///
     /// # Errors
     /// The bytes are of an unknown version, or malformed.
@@ -156,7 +160,7 @@ impl Lineage {
 
     /// Whether there is nothing to remember. All other fields describe the timeline.
     fn is_empty(&self) -> bool {
-        self.timeline.is_none() && self.parent.is_none()
+        self.origin.is_none() && self.timeline.is_none() && self.parent.is_none()
     }
 
     /// The lineage of a cluster that is restored from the state `parent`.
@@ -168,7 +172,10 @@ impl Lineage {
     /// The lineage of a cluster that is restored from this one's state at `index`.
     #[must_use]
     pub fn restored_at(&self, index: u64) -> Lineage {
-        Lineage::child_of(self.position_at(index).or(self.parent))
+        Lineage {
+            origin: self.origin,
+            ..Lineage::child_of(self.position_at(index).or(self.parent))
+        }
     }
 
     /// This cluster's state at `index`, if it has a timeline.
@@ -189,10 +196,16 @@ impl Lineage {
         self.full.as_ref().is_some_and(|full| self.broken_at > full.name.index())
     }
 
-    /// The lineage of a new timeline, which has no backup yet.
+    /// This cluster's lineage in a new timeline, which has no backup yet.
     #[must_use]
-    pub fn begin(timeline: TimelineId, parent: Option<TimelinePosition>, since_ms: u64) -> Lineage {
-        Lineage { timeline: Some(timeline), since_ms, ..Lineage::child_of(parent) }
+    pub fn begin(
+        &self,
+        timeline: TimelineId,
+        parent: Option<TimelinePosition>,
+        since_ms: u64,
+    ) -> Lineage {
+        let (origin, timeline) = (self.origin, Some(timeline));
+        Lineage { origin, timeline, since_ms, ..Lineage::child_of(parent) }
     }
 
     /// Whether there are incremental backups after `verified`, and reading them would prove that

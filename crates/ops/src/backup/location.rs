@@ -4,12 +4,11 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use object_store::ObjectStore;
 use object_store::path::Path;
 use url::Url;
 
 use super::BackupError;
-use super::bucket::{Bucket, Directory, Objects, explained};
+use super::bucket::{Bucket, Directory};
 
 /// A directory of backups, or one object in such a directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -89,11 +88,10 @@ impl Location {
 
     /// The directory's objects. Nothing is sent yet.
     pub(super) fn open(&self) -> std::io::Result<Arc<dyn Bucket>> {
-        let directory = Path::from_url_path(self.directory.path()).expect("`parse` has checked it");
-        Ok(match self.local_path() {
-            Some(path) => Arc::new(Directory(path)),
-            None => Arc::new(Objects::new(bucket(&self.directory).map_err(explained)?, directory)?),
-        })
+        match self.local_path() {
+            Some(path) => Ok(Arc::new(Directory(path))),
+            None => bucket(&self.directory),
+        }
     }
 }
 
@@ -142,18 +140,32 @@ fn invalid(problem: &str) -> BackupError {
 }
 
 #[cfg(not(feature = "cloud"))]
-fn bucket(_: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
+fn bucket(_: &Url) -> std::io::Result<Arc<dyn Bucket>> {
     unreachable!("`parse` accepts only directories")
+}
+
+#[cfg(feature = "cloud")]
+fn bucket(url: &Url) -> std::io::Result<Arc<dyn Bucket>> {
+    use super::objects::{Objects, explained};
+
+    let directory = Path::from_url_path(url.path()).expect("`parse` has checked it");
+    let (store, provider) = client(url).map_err(explained)?;
+    Ok(Arc::new(Objects::new(store, provider, directory)?))
 }
 
 /// A client for the bucket of `url`, with the credentials and options in the environment.
 #[cfg(feature = "cloud")]
-fn bucket(url: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
+fn client(
+    url: &Url,
+) -> object_store::Result<(Arc<dyn object_store::ObjectStore>, super::objects::Provider)> {
     use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
     use object_store::azure::MicrosoftAzureBuilder;
+    use object_store::client::HttpConnector;
     use object_store::gcp::GoogleCloudStorageBuilder;
 
     use super::http::{Connector, client_options};
+    use super::objects::Provider;
+    use super::s3::S3;
 
     // The HTTP client takes the process's default provider of cryptography for TLS, which nothing
     // else sets or uses. An error only means that an earlier call has installed it.
@@ -162,10 +174,11 @@ fn bucket(url: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
 
     // These retries cover a brief outage, of about six seconds. The caller reports a longer one,
     // and starts again. They are few because the caller holds a view of the member's state
-    // meanwhile, which keeps the member from freeing disk space.
+    // meanwhile, which keeps the member from freeing disk space. The time counts from a request's
+    // start, so it must allow for a part on a slow link, and end before the signature expires.
     let retry = object_store::RetryConfig {
         max_retries: 6,
-        retry_timeout: std::time::Duration::from_secs(60),
+        retry_timeout: std::time::Duration::from_mins(4),
         ..Default::default()
     };
 
@@ -183,18 +196,21 @@ fn bucket(url: &Url) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
             if !is_declined && builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_none() {
                 builder = builder.with_checksum_algorithm(Checksum::SHA256);
             }
-            let builder = builder.with_client_options(client_options("AWS_"));
-            Arc::new(builder.with_http_connector(connector).build()?)
+            let options = client_options("AWS_");
+            let client = connector.connect(&options)?;
+            let signer =
+                builder.with_client_options(options).with_http_connector(connector).build()?;
+            (Arc::new(signer.clone()), Provider::S3(Arc::new(S3 { signer, client })))
         }
         "az" => {
             let builder = MicrosoftAzureBuilder::from_env().with_url(url).with_retry(retry);
             let builder = builder.with_client_options(client_options("AZURE_"));
-            Arc::new(builder.with_http_connector(connector).build()?)
+            (Arc::new(builder.with_http_connector(connector).build()?), Provider::Azure)
         }
         _ => {
             let builder = GoogleCloudStorageBuilder::from_env().with_url(url).with_retry(retry);
             let builder = builder.with_client_options(client_options("GOOGLE_"));
-            Arc::new(builder.with_http_connector(connector).build()?)
+            (Arc::new(builder.with_http_connector(connector).build()?), Provider::Google)
         }
     })
 }

@@ -10,12 +10,14 @@
 //!
 //! | part | responsible for |
 //! |---|---|
-//! | `location`, `bucket`, `http` | where the objects are, and all I/O |
+//! | `location`, `bucket`, `objects`, `s3`, `http` | where the objects are, and all I/O |
+//! | `versions` | buckets in which a deletion only hides an object |
 //! | `repository`, `encryption` | checksums, seals and keys |
 //! | `name`, `lineage`, `catalog` | the order of backups, by descent |
 //! | `subject`, `schedule`, `scratch` | taking and verifying them |
 //! | `retention` | deleting them |
 //! | `witness` | keeping an empty cluster from beginning beside them |
+//! | `survivor` | keeping a forced recovery from giving up what they hold |
 //! | `plan`, `restore` | choosing among them, and getting around damaged ones |
 //!
 //! Invariants:
@@ -32,17 +34,25 @@ mod http;
 mod lineage;
 mod location;
 mod name;
+#[cfg_attr(not(feature = "cloud"), expect(dead_code, reason = "only tests have a store"))]
+mod objects;
 mod plan;
 mod repository;
 mod restore;
 mod retention;
+#[cfg(feature = "cloud")]
+mod s3;
 mod schedule;
 mod scratch;
 mod subject;
+mod survivor;
+mod versions;
+mod witness;
 
 #[cfg(test)]
 mod tests;
-mod witness;
+#[cfg(test)]
+mod versions_tests;
 
 pub use bucket::{Bucket, Produce};
 pub use catalog::{Catalog, Chain, Timeline};
@@ -50,13 +60,15 @@ pub use encryption::{Cipher, ENCRYPTED_MAGIC, Key};
 pub use lineage::{Lineage, Link, RestoreTest, UnknownLineage};
 pub use location::Location;
 pub use name::{BackupKind, BackupName, TimelineId, TimelinePosition};
-pub use plan::{Moment, RestorePlan, revision_limit};
+pub use plan::{Moment, RestorePlan};
 pub use repository::{Backup, Digest, Repository};
 pub use restore::restore;
-pub use retention::Retention;
+pub use retention::{Pruned, Retention};
 pub use schedule::{BackupSettings, Schedule};
 pub use scratch::Scratch;
 pub use subject::{Consensus, Earlier, Restorer, State, Subject};
+pub use survivor::{Comparison, Survivor};
+pub use versions::{Version, Versions};
 pub use witness::{BackupAnswer, BackupWitness};
 
 pub use crate::metrics::{BackupFigures, BackupStatus};

@@ -5,28 +5,13 @@
 //! backups after it. A restore must never go back further than was asked without saying so. So it
 //! refuses if a missing or foreign object may hold a later state, and leaves the decision to the
 //! operator. An object is *foreign* if it was not written with this key.
-//!
-//! The plan also gives the restored cluster's first revision, which must lie above every revision
-//! that clients may have seen.
 
 use std::str::FromStr;
 
 use jiff::Timestamp;
 
 use super::{Backup, BackupError, BackupName, Catalog, Chain, Repository, Timeline, TimelineId};
-
-/// A restored cluster takes its first revision from a *count* that rises with the clock. This is
-/// when the count was zero: 2026-01-01, in Unix milliseconds.
-const REVISION_EPOCH_MS: u64 = 1_767_225_600_000;
-
-/// How fast that count rises. No cluster keeps this up on average from its start, so its revision
-/// never overtakes the count. A higher rate would soon exceed 14 digits, beyond which clients in
-/// Lua print a revision inexactly.
-const REVISIONS_PER_MS: u64 = 250;
-
-/// A count that is not this far above the backups' revisions shows a wrong clock. With a right
-/// clock, the count gains as much in 0.4 seconds, less than a restore takes.
-const COUNT_LEAD_MIN: u64 = 100_000;
+use crate::revisions::{RevisionScale, date_of};
 
 /// How the refusal begins if the backups do not cover the revision or the time that was asked for.
 const NO_SUCH_MOMENT: &str = "no backup has that moment";
@@ -74,15 +59,6 @@ pub(super) struct Target {
     pub(super) refusal: Option<BackupError>,
     /// The plan, still without its backups.
     pub(super) plan: RestorePlan,
-}
-
-/// The revision that no cluster with right clocks has reached by this time, in Unix milliseconds.
-///
-/// With right clocks, a restore and a forced recovery both jump to at most this revision. So a
-/// restored cluster begins above all earlier ones, even if those were lost without a backup.
-#[must_use]
-pub fn revision_limit(unix_ms: u64) -> u64 {
-    unix_ms.saturating_sub(REVISION_EPOCH_MS).saturating_mul(REVISIONS_PER_MS)
 }
 
 impl Moment {
@@ -438,43 +414,14 @@ impl RestorePlan {
         self.incrementals.last().map(|last| last.name).or_else(|| BackupName::parse(&self.full))
     }
 
-    /// A lower bound for the first revision of members that are restored one by one; 0 if they need
-    /// none.
-    ///
-    /// Each member adds `bump` (`--bump-revision`) to the backup's revision. That is too little if
-    /// the directory has far higher revisions, as after a restore to an old moment. The members
-    /// must all get the same bound although the old cluster may go on uploading, so it is a
-    /// multiple of `bump`. For example, with a bump of 1,000, a highest revision of 5,020 or 5,030
-    /// gives 7,000.
+    /// The revision that a restored store needs at least, at this Unix time in milliseconds. With a
+    /// right clock it needs none, because its history will begin above all in the directory.
     #[must_use]
-    pub fn common_revision(&self, bump: u64) -> u64 {
-        if bump == 0 {
-            return 0;
-        }
-
-        // The bump alone leaves at least half of itself as room above all known revisions.
-        let own = self.stop.or(self.last().map(|last| last.revision)).unwrap_or(0);
-        if self.revision_max.saturating_sub(own) <= bump / 2 {
-            return 0;
-        }
-
-        // The first multiple that is more than one whole bump above the highest revision.
-        (self.revision_max / bump).saturating_add(2).saturating_mul(bump)
-    }
-
-    /// A first revision for the restored cluster: the [`revision_limit`] of the present time. If
-    /// the directory shows that the clock is or was wrong, the result is instead at least `bump`
-    /// above every revision there. `bump` must not be 0.
-    #[must_use]
-    pub fn fresh_revision(&self, bump: u64, unix_ms: u64) -> u64 {
-        let limit = revision_limit(unix_ms);
-        if limit >= self.revision_max.saturating_add(COUNT_LEAD_MIN) {
-            return limit;
-        }
-
-        // The clock cannot be trusted, so add as many whole bumps to its count as it takes.
-        let lacking = self.revision_max.saturating_add(bump).saturating_sub(limit);
-        limit.saturating_add(lacking.div_ceil(bump).saturating_mul(bump))
+    pub fn revision_min(&self, unix_ms: u64) -> u64 {
+        let scale = RevisionScale::STORE;
+        let is_behind =
+            self.revision_max > 0 && scale.is_behind(self.revision_max, date_of(unix_ms));
+        if is_behind { scale.round_above(self.revision_max) } else { 0 }
     }
 }
 

@@ -106,6 +106,11 @@ impl Repository {
         Repository { location: self.location.without_object(), ..self.clone() }
     }
 
+    /// Another view of the same directory.
+    pub(super) fn with_bucket(&self, bucket: Arc<dyn Bucket>) -> Repository {
+        Repository { bucket, ..self.clone() }
+    }
+
     /// The location that it was opened with.
     #[must_use]
     pub fn location(&self) -> &Location {

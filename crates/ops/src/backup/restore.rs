@@ -139,7 +139,7 @@ fn unrestorable(cause: BackupError, newest: Option<BackupName>) -> BackupError {
         // A manual backup of a cluster without a schedule has no position in a timeline.
         Some(name) if name.position.is_none() => format!("{INTRODUCTION} {name}: name that file"),
         Some(name) => format!(
-            "{INTRODUCTION} {}: name the directory, and that revision in --to or --restore-to",
+            "{INTRODUCTION} {}: name the directory, and that revision in --to, --at or --restore-to",
             name.moment()
         ),
         None => "no earlier backup of this timeline can be restored".to_owned(),

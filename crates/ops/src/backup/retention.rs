@@ -25,13 +25,116 @@ pub struct Retention {
     pub daily: usize,
 }
 
+/// What a pruning could not free.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Pruned {
+    /// The expired backups that the store has refused to delete.
+    pub undeleted: usize,
+    /// Whether deleted backups stay in the bucket as versions, which nothing is known to remove.
+    pub leaves_versions: bool,
+}
+
+impl Pruned {
+    /// What to tell the operator if a pruning [leaves versions](Pruned::leaves_versions).
+    pub const LIFECYCLE_ADVICE: &str = "the bucket keeps versions, so deleting expired backups \
+        frees nothing; give it a lifecycle rule that expires noncurrent versions";
+}
+
+/// The outcome of an attempt to delete some backups.
+#[derive(Default)]
+struct Deletion {
+    left: usize,
+    last_error: Option<io::Error>,
+}
+
 impl Retention {
-    /// Deletes the expired backups and the leftovers of the lineage's timeline. Returns how many
-    /// expired backups are still there, because the store has refused to delete them.
-    pub(super) fn prune(self, repository: &Repository, lineage: &Lineage) -> io::Result<usize> {
-        let Some(newest) = lineage.full.as_ref().map(|full| full.name) else { return Ok(0) };
-        let catalog = Catalog::since(repository, lineage.position_at(0))?;
-        let Some(own) = newest.timeline().and_then(|id| catalog.timeline(id)) else { return Ok(0) };
+    /// What must stay even in a full bucket: the newest chain, and the newest verified one.
+    const MIN: Retention = Retention { last: 1, daily: 0 };
+
+    /// Deletes the expired backups and the leftovers of the lineage's timeline.
+    pub(super) fn prune(self, repository: &Repository, lineage: &Lineage) -> io::Result<Pruned> {
+        let Some(newest) = lineage.full.as_ref().map(|full| full.name) else {
+            return Ok(Pruned::default());
+        };
+        free(repository, |view| {
+            let catalog = Catalog::since(view, lineage.position_at(0))?;
+            let deletion = delete_all(view, &self.expired_in(&catalog, repository, lineage)?);
+
+            // Remove what failed uploads and deletions have left. An object from the newest full
+            // backup's state on stays, because its upload may still be running.
+            for (object, Backup { name, .. }) in &catalog.leftovers {
+                let is_own =
+                    name.kind != BackupKind::Manual && name.timeline() == newest.timeline();
+                if is_own && name.index() < newest.index() {
+                    // It may be locked, and then goes at a later pruning.
+                    let _ = view.bucket.delete(object);
+                }
+            }
+            Ok(deletion)
+        })
+    }
+
+    /// Deletes the oldest chain although it has not expired, because the store is full. Returns its
+    /// first backup, or `None` if nothing may go or can be freed.
+    pub(super) fn make_room(
+        repository: &Repository,
+        lineage: &Lineage,
+    ) -> io::Result<Option<BackupName>> {
+        let keeps_versions = repository.bucket.keeps_versions();
+        let view = if keeps_versions { repository.revealed()? } else { Some(repository.clone()) };
+        let Some(view) = view else { return Ok(None) };
+
+        let catalog = Catalog::since(&view, lineage.position_at(0))?;
+        let spare = Retention::MIN.expired_in(&catalog, repository, lineage)?;
+        let Some(chain) = spare.chunk_by(|_, next| next.is_incremental()).next() else {
+            return Ok(None);
+        };
+        Ok((delete_all(&view, chain).left < chain.len()).then_some(chain[0]))
+    }
+
+    /// Deletes the expired manual backups of the store whose backup `newest` has just been saved
+    /// and read back. Only the timeline identifies a store, because one that begins anew under the
+    /// same flags has the same cluster ID. So nothing is deleted if `newest` has none.
+    ///
+    /// # Errors
+    /// The directory cannot be listed.
+    pub fn prune_saved(self, repository: &Repository, newest: BackupName) -> io::Result<Pruned> {
+        free(repository, |view| {
+            let catalog = Catalog::since(view, None)?;
+            let Some(own) = newest.timeline().and_then(|id| catalog.timeline(id)) else {
+                return Ok(Deletion::default());
+            };
+
+            // A backup that sorts after `newest` stays: the disk or the clock has been set back.
+            let is_counted = |name: BackupName| name.kind == BackupKind::Manual && name <= newest;
+            let saved = own.fulls().filter(|full| is_counted(full.name)).copied().collect();
+            let saved = with_valid_manifest(view, saved)?;
+            let names = saved.iter().map(|full| full.name);
+            let daily = self.last_of_each_day(names.clone(), newest);
+            let expired: Vec<_> =
+                names.skip(self.last.max(1)).filter(|name| !daily.contains(name)).collect();
+            let deletion = delete_all(view, &expired);
+
+            // Remove what interrupted saves have left.
+            for (object, Backup { name, .. }) in &catalog.leftovers {
+                if is_counted(*name) && name.timeline() == Some(own.id) {
+                    let _ = view.bucket.delete(object);
+                }
+            }
+            Ok(deletion)
+        })
+    }
+
+    /// The expired backups of the lineage's timeline in `catalog`, the oldest first. Only full
+    /// backups that are visible in `repository` count towards those that stay.
+    fn expired_in(
+        self,
+        catalog: &Catalog,
+        repository: &Repository,
+        lineage: &Lineage,
+    ) -> io::Result<Vec<BackupName>> {
+        let newest = lineage.full.as_ref().and_then(|full| full.name.timeline());
+        let Some(own) = newest.and_then(|id| catalog.timeline(id)) else { return Ok(Vec::new()) };
 
         // The names suffice to see that nothing has expired. But before anything is deleted, read
         // the manifests, so that an emptied or forged backup does not displace a good one.
@@ -40,53 +143,7 @@ impl Retention {
         if !self.expired(own, &fulls, lineage).is_empty() {
             fulls = with_valid_manifest(repository, fulls)?;
         }
-        let undeleted = delete_all(repository, &self.expired(own, &fulls, lineage));
-
-        // Remove what failed uploads and deletions have left. An object from the newest full
-        // backup's state on stays, because its upload may still be running.
-        for (object, Backup { name, .. }) in &catalog.leftovers {
-            let is_own = name.kind != BackupKind::Manual && name.timeline() == Some(own.id);
-            if is_own && name.index() < newest.index() {
-                // It may be locked, and then goes at a later pruning.
-                let _ = repository.bucket.delete(object);
-            }
-        }
-        Ok(undeleted)
-    }
-
-    /// Deletes the expired manual backups of the store whose backup `newest` has just been saved
-    /// and read back. Only the timeline identifies a store, because one that begins anew under the
-    /// same flags has the same cluster ID. So nothing is deleted if `newest` has none.
-    ///
-    /// # Errors
-    /// The directory cannot be listed, or an expired backup cannot be deleted.
-    pub fn prune_saved(self, repository: &Repository, newest: BackupName) -> io::Result<()> {
-        let catalog = Catalog::since(repository, None)?;
-        let Some(own) = newest.timeline().and_then(|id| catalog.timeline(id)) else {
-            return Ok(());
-        };
-
-        // A backup that sorts after `newest` stays: the disk or the clock has been set back since.
-        let is_counted = |name: BackupName| name.kind == BackupKind::Manual && name <= newest;
-        let saved = own.fulls().filter(|full| is_counted(full.name)).copied().collect();
-        let saved = with_valid_manifest(repository, saved)?;
-        let names = saved.iter().map(|full| full.name);
-        let daily = self.last_of_each_day(names.clone(), newest);
-        let expired: Vec<_> =
-            names.skip(self.last.max(1)).filter(|name| !daily.contains(name)).collect();
-        if delete_all(repository, &expired) > 0 {
-            return Err(io::Error::other(
-                "cannot delete all expired backups; check the permissions",
-            ));
-        }
-
-        // Remove what interrupted saves have left.
-        for (object, Backup { name, .. }) in &catalog.leftovers {
-            if is_counted(*name) && name.timeline() == Some(own.id) {
-                repository.bucket.delete(object)?;
-            }
-        }
-        Ok(())
+        Ok(self.expired(own, &fulls, lineage))
     }
 
     /// The scheduled backups that do not stay, the oldest first. `fulls` are those that count, the
@@ -176,6 +233,37 @@ impl Retention {
     }
 }
 
+/// Runs `prune` on a view of the directory in which a deletion frees space. If the credentials may
+/// not delete versions, it runs on the plain directory, so that a lifecycle rule can take over.
+fn free(
+    repository: &Repository,
+    prune: impl Fn(&Repository) -> io::Result<Deletion>,
+) -> io::Result<Pruned> {
+    let bucket = &repository.bucket;
+    let revealed = if bucket.keeps_versions() { repository.revealed()? } else { None };
+    let is_denied = |deletion: &Deletion| {
+        deletion.last_error.as_ref().is_some_and(|it| it.kind() == io::ErrorKind::PermissionDenied)
+    };
+    let by_version = revealed.as_ref().map(&prune).transpose()?.filter(|it| !is_denied(it));
+
+    let has_rule = || bucket.versions().map_or(Ok(false), |versions| versions.expire_by_rule());
+    let leaves_versions = by_version.is_none() && bucket.keeps_versions() && !has_rule()?;
+    let Deletion { left, last_error } = by_version.map_or_else(|| prune(repository), Ok)?;
+    match last_error {
+        Some(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+            tracing::info!(left, "some expired backups stay until their lock ends");
+        }
+        Some(error) => tracing::warn!(
+            left,
+            %error,
+            "cannot delete some expired backups yet; unless they are locked, give the bucket a \
+             lifecycle rule that expires them"
+        ),
+        None => {}
+    }
+    Ok(Pruned { undeleted: left, leaves_versions })
+}
+
 /// The full backups whose manifest is authentic, and has their size.
 fn with_valid_manifest(repository: &Repository, fulls: Vec<Backup>) -> io::Result<Vec<Backup>> {
     let mut valid = Vec::new();
@@ -188,8 +276,8 @@ fn with_valid_manifest(repository: &Repository, fulls: Vec<Backup>) -> io::Resul
     Ok(valid)
 }
 
-/// Deletes backups, and goes on after one that is locked. Returns how many are left.
-fn delete_all(repository: &Repository, expired: &[BackupName]) -> usize {
+/// Deletes backups, and goes on after one that is locked.
+fn delete_all(repository: &Repository, expired: &[BackupName]) -> Deletion {
     let mut left = expired.len();
     let mut refusals = 0;
     let mut last_error = None;
@@ -214,13 +302,5 @@ fn delete_all(repository: &Repository, expired: &[BackupName]) -> usize {
             tracing::info!(%name, "deleted an expired backup");
         }
     }
-
-    if let Some(error) = last_error {
-        tracing::warn!(
-            left,
-            %error,
-            "cannot delete some expired backups yet; unless they are locked, check the permissions"
-        );
-    }
-    left
+    Deletion { left, last_error }
 }

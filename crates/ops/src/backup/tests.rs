@@ -12,11 +12,11 @@ const OWN: TimelineId = TimelineId { cluster: 0xab, number: 0xc };
 const OTHER: TimelineId = TimelineId { number: 0xd, ..OWN };
 
 /// A directory of backups. The revision of each is ten times its index, and its hour is its index.
-struct Backups {
+pub(super) struct Backups {
     directory: tempfile::TempDir,
-    repository: Repository,
+    pub(super) repository: Repository,
     /// That of the cluster which writes the backups.
-    lineage: Lineage,
+    pub(super) lineage: Lineage,
 }
 
 fn data() -> Produce<'static> {
@@ -24,11 +24,11 @@ fn data() -> Produce<'static> {
 }
 
 impl Backups {
-    fn new() -> Backups {
+    pub(super) fn new() -> Backups {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let location = Location::of_directory(&directory.path().to_string_lossy()).expect("a path");
         let repository = Repository::open(&location, None).expect("nothing is opened yet");
-        Backups { directory, repository, lineage: Lineage::begin(OWN, None, 0) }
+        Backups { directory, repository, lineage: Lineage::default().begin(OWN, None, 0) }
     }
 
     fn name(&self, kind: BackupKind, index: u64) -> BackupName {
@@ -54,7 +54,7 @@ impl Backups {
         link
     }
 
-    fn verified_full(&mut self, index: u64) -> Link {
+    pub(super) fn verified_full(&mut self, index: u64) -> Link {
         let link = self.full(index);
         self.lineage.verify_full(&link);
         link
@@ -65,7 +65,7 @@ impl Backups {
         self.repository.put_incremental(name, parent, data()).expect("there is space")
     }
 
-    fn incremental(&mut self, index: u64) -> Link {
+    pub(super) fn incremental(&mut self, index: u64) -> Link {
         let tip = self.lineage.tip.clone().expect("there is a chain");
         let link = self.incremental_after(&tip, index);
         self.lineage.add_incremental(&tip, &link);
@@ -87,8 +87,9 @@ impl Backups {
     }
 
     /// Restores, and returns the indexes of the backups that it took.
-    fn restore(&self, moment: &str) -> Result<Vec<u64>, String> {
-        let (repository, sink) = (&self.repository, &mut io::sink());
+    pub(super) fn restore(&self, moment: &str) -> Result<Vec<u64>, String> {
+        let repository = &self.repository.with_deleted().map_err(|error| error.to_string())?;
+        let sink = &mut io::sink();
         let attempt = |plan: &RestorePlan| {
             let mut digest = repository.get_full(&plan.full, sink)?;
             let mut indexes = vec![BackupName::parse(&plan.full).expect("it is listed").index()];
@@ -178,7 +179,7 @@ fn retention_keeps_what_a_kept_backup_builds_on_and_all_that_others_have_saved()
     backups.verified_full(7);
     assert_eq!(backups.kept(1, 0), [6, 7, 7]);
 
-    backups.lineage = Lineage::begin(OTHER, None, 0);
+    backups.lineage = Lineage::default().begin(OTHER, None, 0);
     backups.verified_full(8);
     assert_eq!(backups.kept(1, 0), [6, 7, 7, 8]);
 }
@@ -242,7 +243,8 @@ fn foreign_and_emptied_objects_displace_no_backup_and_foreign_ones_stay() {
 fn a_backup_of_several_parts_is_read_back_and_corruption_is_noticed() {
     let Backups { directory, repository: local, .. } = Backups::new();
     let store = Arc::new(object_store::memory::InMemory::new());
-    let objects = bucket::Objects::new(store, "a/b".into()).expect("there are threads");
+    let objects = objects::Objects::new(store, objects::Provider::Google, "a/b".into())
+        .expect("there are threads");
     let content: Vec<u8> = (0..=250).collect::<Vec<_>>().repeat(70_000);
     for repository in [Repository::over(local.location(), Arc::new(objects), None), local] {
         let save = || repository.save("a.db", &Lineage::default(), |out| out.write_all(&content));
@@ -282,7 +284,7 @@ fn a_moment_is_found_along_the_descent_and_never_across_a_missing_backup() {
     backups.full(1);
     let [second, _, missing, last] = [2, 3, 4, 5].map(|index| backups.incremental(index));
     backups.repository.delete(missing.name).expect("it works");
-    backups.lineage = Lineage::begin(OTHER, second.name.position, 0);
+    backups.lineage = Lineage::default().begin(OTHER, second.name.position, 0);
     backups.lineage.ends = Some(last.name.position.into_iter().collect());
     backups.full(9);
 
@@ -295,7 +297,7 @@ fn a_moment_is_found_along_the_descent_and_never_across_a_missing_backup() {
     backups.assert_refuses("60", &["no backup has that moment", "instead is revision 30"]);
     backups.assert_refuses("5", &["no backup has that moment"]);
 
-    backups.lineage = Lineage::begin(OWN, None, 0);
+    backups.lineage = Lineage::default().begin(OWN, None, 0);
     backups.full(6);
     backups.assert_refuses("newest", &["several clusters"]);
 }
@@ -347,9 +349,28 @@ fn a_manual_backup_hides_no_revision_and_a_newer_one_of_another_cluster_is_not_p
 }
 
 #[test]
-fn members_agree_on_a_revision_above_all_others_while_the_old_cluster_goes_on() {
-    let plan = |revision_max| RestorePlan { stop: Some(10), revision_max, ..Default::default() };
-    assert_eq!([20, 30, 5020, 5030].map(|max| plan(max).common_revision(1000)), [0, 0, 7000, 7000]);
+fn only_a_wrong_clock_needs_a_revision_from_the_directory_and_members_agree_on_it() {
+    let plan = |revision_max| RestorePlan { revision_max, ..Default::default() };
+    assert_eq!([20, 5030].map(|max| plan(max).revision_min(0)), [1_000_000_000; 2]);
+    assert_eq!(plan(5030).revision_min(1_800_000_000_000), 0);
+}
+
+#[test]
+fn a_full_store_loses_its_oldest_chains_but_never_the_newest_verified_one() {
+    let mut backups = Backups::new();
+    for index in [1, 3, 5] {
+        backups.verified_full(index);
+        let tip = backups.lineage.tip.clone().expect("there is a chain");
+        let next = backups.incremental(index + 1);
+        backups.lineage.verify_incrementals(&tip, &next);
+    }
+    backups.full(7);
+
+    let mut left = Vec::new();
+    while Retention::make_room(&backups.repository, &backups.lineage).expect("it works").is_some() {
+        left.push(backups.kept(9, 0));
+    }
+    assert_eq!(left, [vec![3, 4, 5, 6, 7], vec![5, 6, 7]]);
 }
 
 #[test]

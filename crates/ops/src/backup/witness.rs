@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Repository;
 use super::name::INCREMENTALS;
 use super::repository::MANIFEST_ENDING;
+use super::{Bucket, Repository};
 use crate::runtime::{Runtime, TokioRuntime};
 
 /// The pause between two listings, each of which may be a paid request.
@@ -88,7 +88,7 @@ impl BackupWitness {
 fn has_backups(repositories: &[Repository]) -> io::Result<bool> {
     let mut found = Ok(false);
     for repository in repositories {
-        match has_backup(repository) {
+        match repository.with_deleted().and_then(|all| has_backup(all.bucket.as_ref())) {
             Ok(true) => return Ok(true),
             Ok(false) => {}
             Err(error) => {
@@ -101,11 +101,11 @@ fn has_backups(repositories: &[Repository]) -> io::Result<bool> {
 
 /// A directory with any timeline has an active one, because only a timeline ends another. So the
 /// names suffice, and backups under another key and snapshots under any name count too.
-fn has_backup(repository: &Repository) -> io::Result<bool> {
+pub(super) fn has_backup(bucket: &dyn Bucket) -> io::Result<bool> {
     let is_backup =
         |name: &str| [".db", ".db.age", MANIFEST_ENDING].iter().any(|end| name.ends_with(end));
-    if repository.bucket.list("", "")?.iter().any(|(name, _)| is_backup(name)) {
+    if bucket.list("", "")?.iter().any(|(name, _)| is_backup(name)) {
         return Ok(true);
     }
-    Ok(!repository.bucket.list(INCREMENTALS, "")?.is_empty())
+    Ok(!bucket.list(INCREMENTALS, "")?.is_empty())
 }

@@ -128,7 +128,7 @@ pub enum Obstacle {
     /// A member of a cluster has met another data directory at this server's address.
     #[error(
         "{claim}, so this server has lost its data, and begins no cluster; bring the data back, or \
-         replace its member: jangada member remove, jangada member add, and start it with \
+         replace its member: jangada member replace, and start it with \
          --initial-cluster-state existing; only if that cluster is gone for good, delete {file}, \
          and restart this server"
     )]

@@ -46,6 +46,8 @@ pub struct BackupFigures {
     pub foreign_objects: usize,
     /// The expired backups that this member's last pruning could not delete.
     pub expired_objects: usize,
+    /// Whether that pruning has left versions which nothing is known to remove.
+    pub leaves_versions: bool,
     /// Whether the directory lacks the cluster's newest full backup.
     pub has_wrong_directory: bool,
     /// Whether the newest backups were written with a key that this member lacks.
@@ -144,7 +146,7 @@ impl BackupFigures {
     }
 
     /// The gauges that are 0 while all is well.
-    fn problems(&self) -> [(&'static str, &'static str, f64); 7] {
+    fn problems(&self) -> [(&'static str, &'static str, f64); 8] {
         let is_skipped = matches!(self.restore_test, Some((TestOutcome::Skipped, _)));
         [
             (
@@ -181,6 +183,11 @@ impl BackupFigures {
                 "jangada_backup_expired_objects",
                 "On the writer, the expired backups that the store has refused to delete.",
                 if self.reports_lag { self.expired_objects as f64 } else { 0.0 },
+            ),
+            (
+                "jangada_backup_versions_kept",
+                "On the writer, whether deleted backups stay in the bucket as versions.",
+                f64::from(self.reports_lag && self.leaves_versions),
             ),
         ]
     }

@@ -204,6 +204,8 @@ pub struct Config {
     pub joining: Option<Joining>,
     /// Whether to drop all other members and continue alone with the existing data.
     pub force_new_cluster: bool,
+    /// Whether that goes on although the backups are newer, or cannot be read.
+    pub ignores_backups: bool,
     /// Whether peers with a known key must prove that they have it.
     pub peer_proof: bool,
     /// The heartbeat interval.
@@ -327,6 +329,7 @@ impl Config {
             force_new_cluster: settings.flag("force-new-cluster")
                 || settings.is_changed("force-new-cluster-on")
                     && settings.text("force-new-cluster-on") == settings.text("name"),
+            ignores_backups: settings.flag("ignore-backups"),
             peer_proof: settings.flag("peer-proof"),
             heartbeat_interval,
             election_timeout,

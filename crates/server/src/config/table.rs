@@ -117,6 +117,13 @@ const MEMBER: &[Setting] = &[
         "like --force-new-cluster, but only on the member with this name, for members that share \
          their flags",
     ),
+    Setting::supported(
+        "ignore-backups",
+        Bool,
+        "false",
+        "let --force-new-cluster go on although the cluster's backups are newer than this \
+         member's log, or cannot be read",
+    ),
     Setting::supported("socket-reuse-port", Bool, "false", "set SO_REUSEPORT on listening sockets"),
     Setting::supported(
         "socket-reuse-address",

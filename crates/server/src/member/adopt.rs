@@ -113,7 +113,7 @@ fn convert(files: &impl FileSystem, config: &Config, directories: &Directories) 
     let what = Restoration {
         snapshot,
         skip_hash_check: true,
-        bump_revision: 0,
+        bump_revision: Some(0),
         revision_min: 0,
         standby: false,
     };
@@ -121,7 +121,7 @@ fn convert(files: &impl FileSystem, config: &Config, directories: &Directories) 
     files.remove(&config.store_dir().join(VALUES_DIRECTORY))?;
     let restored = import_store(files, config, &what, &start, &file).map_err(io::Error::other)?;
     clear_logs(files, config)?;
-    create_log(files, config, directories, &start, &restored).map_err(io::Error::other)?;
+    create_log(files, config, directories, (&start, &what), &restored).map_err(io::Error::other)?;
     let kept = config.member_dir().join(IMPORTED);
     files.remove(&kept)?;
     files.rename(&folder, &kept)?;

@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use jangada::raw::DATED_HISTORIES_LEVEL;
 use jangada_entry::EntryBuilder;
 use jangada_etcd::etcd_file::{StoreState, test_restore};
 use jangada_kv::Command;
@@ -19,8 +20,8 @@ use jangada_store::{KvMember, Store};
 
 use crate::config::{Config, ConfigError};
 
-/// The pause before a member looks whether the store has got its timeline.
-const TIMELINE_RETRY: Duration = Duration::from_secs(5);
+/// The shortest and the longest pause between two attempts to complete the lineage.
+const LINEAGE_RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(5));
 
 /// Prepares access to the `location` of the flag `name`, with the key of the configuration.
 pub(super) fn open(
@@ -35,35 +36,60 @@ pub(super) fn open(
 
 /// The locations that would show an earlier cluster.
 pub(super) fn witness(config: &Config) -> Result<BackupWitness, ConfigError> {
+    repositories(config).map(BackupWitness::new)
+}
+
+/// The locations of the cluster's own backups.
+pub(super) fn repositories(config: &Config) -> Result<Vec<Repository>, ConfigError> {
     let scheduled = config.backup.iter().map(|backup| ("backup-url", &backup.location));
     let external = config.external_backups.iter().map(|location| ("external-backup-url", location));
-    let repositories =
-        scheduled.chain(external).map(|(name, location)| open(config, name, location));
-    Ok(BackupWitness::new(repositories.collect::<Result<Vec<_>, _>>()?))
+    scheduled.chain(external).map(|(name, location)| open(config, name, location)).collect()
 }
 
 /// Gives the store a timeline unless it has one, as a schedule would. The snapshots that a timer
 /// saves then name it, and so can be told from those of another store with the same cluster ID.
-pub(super) async fn begin_timeline(api: KvMember) {
+pub(super) async fn begin_timeline(api: &KvMember) {
+    let begin = |known: &Lineage, random: u64| {
+        let id = TimelineId { cluster: api.status().cluster_id, number: random as u32 };
+        known.timeline.is_none().then(|| known.begin(id, known.parent, unix_ms()))
+    };
+    complete_lineage(api, begin).await;
+}
+
+/// Draws the cluster's origin unless it has one. An older program would drop the origin when it
+/// records a backup, so this waits until none can return.
+pub(super) async fn draw_origin(api: KvMember) {
+    let mut pause = LINEAGE_RETRY.0;
+    while !api.handle().supports_version(DATED_HISTORIES_LEVEL) {
+        tokio::time::sleep(pause).await;
+        pause = LINEAGE_RETRY.1.min(2 * pause);
+    }
+    let draw = |known: &Lineage, random: u64| {
+        let mut lineage = known.clone();
+        lineage.origin.replace(random).is_none().then_some(lineage)
+    };
+    complete_lineage(&api, draw).await;
+}
+
+/// Replaces the lineage by what `complete` makes of it and of a random number, until that is
+/// `None`.
+async fn complete_lineage(api: &KvMember, complete: impl Fn(&Lineage, u64) -> Option<Lineage>) {
+    let mut pause = Duration::ZERO;
     loop {
         let expected = api.store().read().lineage();
         let known = match Lineage::decode(&expected) {
             Ok(known) => known,
-            Err(error) => return tracing::error!(%error, "cannot begin a backup timeline"),
+            Err(error) => return tracing::error!(%error, "cannot record the cluster's lineage"),
         };
-        if known.timeline.is_some() {
-            return;
-        }
-
-        let mut random = [0; 4];
+        let mut random = [0; 8];
         if TokioRuntime.draw_secret(&mut random).is_ok() {
-            let (cluster, number) = (api.status().cluster_id, u32::from_le_bytes(random));
-            let lineage = Lineage::begin(TimelineId { cluster, number }, known.parent, unix_ms());
+            let Some(lineage) = complete(&known, u64::from_le_bytes(random)) else { return };
             // The command has no effect if another member has come first.
-            let _ =
-                api.propose(Command::Lineage { expected, lineage: lineage.encode().into() }).await;
+            let lineage = lineage.encode().into();
+            let _ = api.propose(Command::Lineage { expected, lineage }).await;
         }
-        tokio::time::sleep(TIMELINE_RETRY).await;
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).clamp(LINEAGE_RETRY.0, LINEAGE_RETRY.1);
     }
 }
 

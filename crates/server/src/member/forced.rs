@@ -1,32 +1,40 @@
-//! A forced recovery (`--force-new-cluster`): what it does to the store, and that it acts once.
-//!
-//! The lost members may have given out revisions that this one never had. Clients keep them as
-//! fencing tokens, in caches and to resume watches, so the revision jumps past them. The jump is an
-//! entry of the log, which makes it atomic with the new configuration and equal on later members.
+//! A forced recovery (`--force-new-cluster`): that it loses nothing which the backups have, and
+//! that it acts once.
 //!
 //! Left in the configuration, the flag would drop members that joined since, and their writes. So
 //! it is ignored until a start without it.
 
 use std::io;
 
-use bytes::BytesMut;
-use jangada::identity::{StateRecord, is_disk_full};
-use jangada_kv::Command;
+use jangada::identity::{ForceCheck, StateRecord, is_disk_full};
+use jangada_kv::ReadHandle;
+use jangada_ops::backup::Location;
+use jangada_ops::revisions::RevisionScale;
 use jangada_wal::FileDisk;
 
-use crate::config::Config;
+use super::survivor::OpenLog;
+use super::{RunError, backups};
+use crate::config::{Config, ConfigError};
 
-/// How far the revision jumps: more writes than a member can lag by. It is also the default of
-/// `snapshot restore --bump-revision`.
-pub(super) const REVISION_BUMP: u64 = 1_000_000_000;
+/// The comparison of the `log` with the backups, for a start that forces a new cluster.
+pub(super) fn check(
+    config: &Config,
+    log: &FileDisk,
+    store: &ReadHandle,
+    applied_state: Option<&[u8]>,
+) -> Result<ForceCheck, RunError> {
+    let survivor = OpenLog::open(config, log, store, applied_state)?.survivor;
+    let mut repositories = backups::repositories(config)?;
 
-/// The entry that follows the forced configuration. Soon after a restore, the revision jumps less
-/// far, so that it stays below the one with which the next restore would begin.
-pub(super) fn command() -> Vec<u8> {
-    let mut payload = BytesMut::new();
-    let limit = jangada_ops::backup::revision_limit(jangada_ops::timestamp::unix_ms());
-    Command::BumpRevision { amount: REVISION_BUMP, limit }.encode_into(&mut payload);
-    payload.to_vec()
+    // An operator under stress may start the member without its usual flags.
+    if repositories.is_empty() && !survivor.lineage.url.is_empty() && !config.ignores_backups {
+        let location = Location::of_directory(&survivor.lineage.url);
+        let location = location.map_err(|error| ConfigError::unusable("backup-url", &error))?;
+        repositories.push(backups::open(config, "backup-url", &location)?);
+    }
+    let advice = format!("run 'jangada recover --data-dir {}'", config.data_dir.display());
+    let advice = (!config.ignores_backups).then_some(advice);
+    Ok(survivor.force_check(repositories, RevisionScale::STORE, advice))
 }
 
 /// Whether this start has the flag, even if it is ignored. The next start needs to know that.
@@ -74,15 +82,7 @@ impl Forced {
 
     /// Records durably whether this start had the flag. Call it once the log is open, before the
     /// member serves.
-    pub(super) fn record(self, config: &Config, record: &StateRecord<FileDisk>) -> io::Result<()> {
-        if config.force_new_cluster {
-            tracing::warn!(
-                by_at_most = REVISION_BUMP,
-                "raising the revision and compacting the history, so that clients notice any lost \
-                 writes; a standby keeps its revision"
-            );
-        }
-
+    pub(super) fn record(self, record: &StateRecord<FileDisk>) -> io::Result<()> {
         let last_start_had_flag = record.state().was_forced;
         match (self.has_flag, last_start_had_flag) {
             (true, false) => record.update(|state| state.was_forced = true),

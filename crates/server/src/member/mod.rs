@@ -14,6 +14,7 @@ mod compaction;
 mod consul;
 mod first_start;
 mod forced;
+mod from_backups;
 mod join;
 mod joining;
 mod layout;
@@ -25,6 +26,7 @@ mod root_user;
 mod security;
 mod serve;
 mod start;
+mod survivor;
 
 #[cfg(test)]
 mod power_cut_tests;
@@ -64,6 +66,7 @@ pub use joining::{InitOffer, read_secret};
 use process::{Process, run_members};
 pub use restore::{Restoration, Restored, restore};
 pub use start::has_data;
+pub use survivor::{FormerMember, StoppedMember};
 
 /// Why a member failed to start, or stopped on its own.
 #[derive(Debug, thiserror::Error)]
@@ -84,6 +87,9 @@ pub enum RunError {
     /// The member cannot join the cluster.
     #[error(transparent)]
     Join(#[from] JoinError),
+    /// The backups cannot be restored.
+    #[error("{0}")]
+    Restore(Box<dyn std::error::Error + Send + Sync>),
     /// A declared server has shown that the member must not go on.
     #[error(transparent)]
     MustStop(#[from] StopCause),
@@ -111,8 +117,8 @@ fn with_commands(error: &NodeError) -> String {
         }
         NodeError::Ended(StopReason::Wiped { id, .. }) => {
             format!(
-                "{error} (jangada member remove {id}, then {ADD}); but if its volume is only not \
-                 mounted, mount that instead"
+                "{error} (jangada member replace {id}, then start it with --initial-cluster-state \
+                 existing); but if its volume is only not mounted, mount that instead"
             )
         }
         NodeError::Ended(StopReason::ClonedDirectory { id, .. }) => format!(
@@ -220,9 +226,13 @@ fn run_member(process: &Process, phase: &Phase) -> Result<(), RunError> {
     let ids = (start.cluster, start.member);
     let security = Arc::clone(&peer_security);
     let witnesses = first_start::witnesses(&config, &start, &store);
+    let applied_state = jangada::raw::StateMachine::recovered(&machine);
+    let check = || forced::check(&config, &disk, &store, applied_state.as_deref());
+    let force_check = config.force_new_cluster.then(check).transpose()?;
     let mut node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
     node.known_applied = clean_shutdown.recorded_index().unwrap_or_default();
     node.witnesses = witnesses;
+    node.force_check = force_check;
     node.visits = joins.then(|| joiner.visits());
     let opened = jangada::raw::open(node, machine)?;
     let (handle, handler) = (opened.handle(), joiner.visit_handler());
@@ -233,7 +243,7 @@ fn run_member(process: &Process, phase: &Phase) -> Result<(), RunError> {
             handler.journal().record_force();
         }
     }
-    forced.record(&config, &opened.record())?;
+    forced.record(&opened.record())?;
     layout::guard_log(&config);
     tracing::info!(found = opened.recovered(), "opened the log");
     rollback::warn_if_behind(&clean_shutdown, opened.handle().status().last);
@@ -447,7 +457,7 @@ fn node_config(
         initial_cluster_state: start.initial_cluster_state,
         witnesses: None,
         force_new_cluster: config.force_new_cluster,
-        force_command: Some(forced::command()),
+        force_check: None,
         known_applied: Default::default(),
         earlier_restores: 0,
         advertised: start.advertised,

@@ -98,7 +98,7 @@ fn restoration(snapshot: &Path) -> Restoration {
     Restoration {
         snapshot,
         skip_hash_check: false,
-        bump_revision: 0,
+        bump_revision: Some(0),
         revision_min: 0,
         standby: false,
     }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use jangada::driver::AppliedState;
-use jangada::raw::Membership;
+use jangada::raw::{DATED_HISTORIES_LEVEL, Membership};
 use jangada_kv::{Import, ImportMetadata, Imported, REVISION_MAX};
 use jangada_ops::joining::Start;
 use jangada_ops::life_cycle::{FileSystem, LocalFiles};
@@ -27,9 +27,6 @@ use crate::etcd_file::file::{Check, SnapshotFile, SnapshotFileError};
 use crate::etcd_file::import_rows;
 use crate::etcd_file::log::EtcdLog;
 
-/// The log ID of the restored state.
-const APPLIED: LogId = LogId { index: Index(1), term: Term(1) };
-
 /// Options of a restore.
 #[derive(Clone, Debug)]
 pub struct Restoration {
@@ -37,14 +34,25 @@ pub struct Restoration {
     pub snapshot: PathBuf,
     /// Whether to accept a file without a checksum, such as one copied from a data directory.
     pub skip_hash_check: bool,
-    /// How much to raise the revision. All earlier revisions then count as compacted, so that
-    /// clients of the old cluster get an error instead of confusing them. With 0, the history
-    /// stays.
-    pub bump_revision: u64,
-    /// The revision is raised at least to this one, unless `bump_revision` is 0.
+    /// By how much the revision rises at least, whatever the clock says. With `Some(0)` the store
+    /// keeps its revisions and its history. Otherwise it begins a new history once it has a leader.
+    pub bump_revision: Option<u64>,
+    /// The least revision of a new history, whatever the clock says.
     pub revision_min: u64,
     /// Whether the new cluster is a standby for `jangada migrate`, which needs the revisions kept.
     pub standby: bool,
+}
+
+impl Restoration {
+    fn begins_history(&self) -> bool {
+        self.bump_revision != Some(0) && !self.standby
+    }
+
+    /// The log ID of the restored state. A dated term makes the first leader begin a history.
+    fn applied(&self) -> LogId {
+        let term = if self.begins_history() { Term(1).after_restore(Some(0)) } else { Term(1) };
+        LogId { index: Index(1), term }
+    }
 }
 
 /// Result of a restore.
@@ -54,7 +62,7 @@ pub struct Restored {
     pub member_id: u64,
     /// The cluster's ID.
     pub cluster_id: u64,
-    /// The store's revision.
+    /// The store's revision, until a new history begins.
     pub revision: i64,
     /// The number of rows.
     pub rows: u64,
@@ -86,7 +94,7 @@ pub(super) fn restore_on(
     let marker = config.member_dir().join(RESTORING);
     begin(files, config, &marker)?;
     let restored = import_store(files, config, restoration, &start, &file).and_then(|restored| {
-        create_log(files, config, &directories, &start, &restored).map(|()| restored)
+        create_log(files, config, &directories, (&start, restoration), &restored).map(|()| restored)
     });
     // The marker stays after a failure, or a server would start an empty cluster here.
     match restored {
@@ -112,23 +120,23 @@ pub(super) fn import_store(
     let metadata = import_rows(&file.reader()?, &mut import)?;
     check_complete(&restoration.snapshot, metadata.applied)?;
     let newest = import.revision().max(metadata.compacted.unwrap_or_default());
-    let bump = i64::try_from(restoration.bump_revision).unwrap_or(i64::MAX);
+    let raised = newest.saturating_add_unsigned(restoration.bump_revision.unwrap_or(0));
     let revision_min = i64::try_from(restoration.revision_min).unwrap_or(i64::MAX);
-    let compacted = match bump {
-        0 => metadata.compacted,
-        bump => Some(newest.saturating_add(bump).max(revision_min).min(REVISION_MAX)),
+    let (compacted, version) = match restoration.begins_history() {
+        true => (Some(raised.max(revision_min).min(REVISION_MAX)), DATED_HISTORIES_LEVEL),
+        false => (metadata.compacted, 0),
     };
     let hash = import.digest() ^ compacted.unwrap_or_default().rotate_left(32) as u64;
-    let hash = hash ^ u64::from(restoration.standby);
+    let hash = hash ^ u64::from(restoration.standby) ^ u64::from(version) << 1;
     let applied_state = AppliedState {
-        applied: APPLIED,
+        applied: restoration.applied(),
         time_ms: 0,
         hash,
-        version: 0,
+        version,
         membership: Arc::new(Membership::new(first_configuration(start))),
         group: None,
     };
-    let (applied, record) = (APPLIED.index.0, applied_state.encode());
+    let (applied, record) = (applied_state.applied.index.0, applied_state.encode());
     let rest =
         ImportMetadata { applied, record, compacted, standby: restoration.standby, ..metadata };
     let Imported { revision, rows, leases_recreated } = import.finish(rest)?;
@@ -237,9 +245,10 @@ pub(super) fn create_log(
     files: &impl FileSystem,
     config: &Config,
     directories: &Directories,
-    start: &Start,
+    (start, restoration): (&Start, &Restoration),
     restored: &Restored,
 ) -> Result<(), SnapshotFileError> {
+    let applied = restoration.applied();
     let failed = |error: &dyn std::fmt::Display| SnapshotFileError::Log(error.to_string());
     let configuration = first_configuration(start);
     let (cluster, member) = (restored.cluster_id, restored.member_id);
@@ -248,10 +257,10 @@ pub(super) fn create_log(
     let created =
         Wal::create(directories.log.clone(), Options::default(), identity, configuration.clone());
     let (mut wal, _) = created.map_err(|error| failed(&error))?;
-    let hard_state = HardState { term: APPLIED.term, vote: None };
-    let reset = LogReset { log_id: APPLIED, configuration, hard_state, metadata: None };
+    let hard_state = HardState { term: applied.term, vote: None };
+    let reset = LogReset { log_id: applied, configuration, hard_state, metadata: None };
     wal.reset_to_snapshot(&reset).map_err(|error| failed(&error))?;
     wal.record_newest();
-    let noted = CleanShutdown::in_directory(files.clone(), &config.member_dir()).write(APPLIED);
+    let noted = CleanShutdown::in_directory(files.clone(), &config.member_dir()).write(applied);
     noted.map_err(|error| io_at(&config.member_dir(), error))
 }

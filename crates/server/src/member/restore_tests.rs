@@ -102,7 +102,7 @@ fn restored(
         &Restoration {
             snapshot,
             skip_hash_check: false,
-            bump_revision,
+            bump_revision: Some(bump_revision),
             revision_min: 0,
             standby: false,
         },
@@ -194,7 +194,7 @@ fn corrupted_snapshots_and_existing_data_directories_are_rejected() {
     let what = Restoration {
         snapshot: path,
         skip_hash_check: true,
-        bump_revision: 0,
+        bump_revision: Some(0),
         revision_min: 0,
         standby: false,
     };

@@ -3,7 +3,7 @@
 //!
 //! The copy replaces the store and some segments of the log, and the later segments remain. They
 //! hold acknowledged writes and votes. Only a sole member may give these up, because no other
-//! member relies on them, and only if the copy is whole.
+//! member relies on them, and only if the copy is whole. It then begins a new history.
 //!
 //! Invariants:
 //! 1. No entry and no value is deleted. A refusal moves nothing.
@@ -59,7 +59,7 @@ pub(super) fn resolve(
         Err(Refusal::Failed(error)) => return Err(error),
         Err(Refusal::Unsure(reason)) => format!(
             "{reason}. If the copying was incomplete, repeat it. To give up the newer log and \
-             start from what was copied, run: {}",
+             start from what was copied, with --force-new-cluster for one start, run: {}",
             move_command(&config.wal_dir, &overlay)
         ),
         Err(Refusal::Corrupt(reason)) => format!(
@@ -132,10 +132,10 @@ fn resolve_overlay(
         return Err(Refusal::Unsure("the copy names peers that this member no longer has"));
     }
     check_copy(&older, newer.as_ref(), store.as_ref())?;
-    // The copy of a running member has no record of a shutdown, so the later one has stayed.
-    let clean_shutdown = CleanShutdown::in_directory(files.clone(), &config.member_dir());
-    if clean_shutdown.recorded_index().is_some_and(|index| index > older.last.index) {
-        clean_shutdown.remove()?;
+    // A log that ends before the recorded shutdown makes the member begin a new history. The record
+    // is written before anything moves, so that no crash lets the rollback go unnoticed.
+    if let Some(newer) = newer.filter(|newer| newer.last.index > older.last.index) {
+        CleanShutdown::in_directory(files.clone(), &config.member_dir()).write(newer.last)?;
     }
     Ok(set_aside(files, config, overlay, store.ok())?)
 }
@@ -250,8 +250,7 @@ fn set_aside(
         directory = %config.data_dir.display(),
         aside = %aside.display(),
         "ROLLED BACK: an older copy of the data directory was copied over it; serving the copy's \
-         state, without the later writes; set the newer files aside; their revisions will be used \
-         again, so restart the clients"
+         state, without the later writes; set the newer files aside"
     );
     Ok(())
 }

@@ -133,8 +133,9 @@ pub(super) async fn serve(
         publish(api.clone(), config.clone(), record).await;
         server.visit_handler().set_serving();
         if config.external_backups.is_some() {
-            backups::begin_timeline(api.clone()).await;
+            backups::begin_timeline(&api).await;
         }
+        backups::draw_origin(api.clone()).await;
         std::future::pending::<Result<Infallible, RunError>>().await
     };
     let (ended, stop_cause) = tokio::select! {

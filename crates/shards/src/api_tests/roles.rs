@@ -155,3 +155,22 @@ async fn a_host_refuses_to_start_without_the_role_of_a_host() {
     let error = host.start(Filler::default).await.unwrap_err().to_string();
     assert!(error.contains("use one whose name begins with \"jangada-host-\""), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_cannot_add_an_empty_range_to_a_restore() {
+    use crate::directory::{Change, Outcome};
+    use crate::protocol::Contents;
+
+    let folder = tempfile::tempdir().unwrap();
+    let hosts = start_hosts(1, folder.path(), |_, host| host).await;
+    let router = hosts[0].0.router();
+    let reserved = loop {
+        if let Ok(outcome) = router.root.propose(Change::ReserveRestore("a".into())).await {
+            break outcome;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    };
+    let Outcome::Reserved(shard) = reserved else { panic!("{reserved:?}") };
+    let response = router.serve(request(1, Call::Found(shard, Contents::Empty(None))), None).await;
+    assert_eq!(response.result.err(), Some(Error::invalid("the shard is being restored")));
+}

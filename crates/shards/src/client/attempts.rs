@@ -151,7 +151,8 @@ impl<'a> Attempts<'a> {
             | Call::Upload(..)
             | Call::Download(..)
             | Call::RemoveHost(_)
-            | Call::ForceRanges(_) => left,
+            | Call::ForceRanges(_)
+            | Call::ForceRangesWith(..) => left,
             Call::Propose(.., Versioned(_, value)) | Call::Query(_, Versioned(_, value)) => {
                 self.patience.saturating_mul(1 + (value.0.len() >> 20) as u32)
             }

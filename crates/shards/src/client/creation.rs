@@ -31,7 +31,7 @@ pub(crate) const MAGIC: &[u8; 10] = b"jngshard\x01\x00";
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 const NOT_RESERVED: &str =
-    "a shard with this name is still being deleted, or too many are being created";
+    "a shard with this name is being deleted or restored, or too many are being created";
 
 /// Describes the backup of one range.
 #[derive(Debug, Serialize, Deserialize)]
@@ -67,8 +67,12 @@ impl Routes {
             Source::Empty(_) => vec![(0, Part { span: Span::default(), bytes: 0 })],
             Source::Backup(input) => find_parts(*input).await.map_err(unreadable)?,
         };
+        let reserve = match source {
+            Source::Empty(_) => Call::Reserve(name.to_owned()),
+            Source::Backup(_) => Call::ReserveRestore(name.to_owned()),
+        };
         let id = loop {
-            let reserved = attempts.repeat(None, Call::Reserve(name.to_owned())).await;
+            let reserved = attempts.repeat(None, reserve.clone()).await;
             match reserved.map_err(Error::without_doubt)? {
                 Served::Directory(Outcome::Exists(_)) => return Ok(false),
                 Served::Directory(Outcome::Reserved(id)) => break id,
@@ -278,7 +282,9 @@ async fn find_parts(input: &mut dyn Input) -> io::Result<Vec<(u64, Part)>> {
 }
 
 fn ended() -> Error {
-    Error::in_doubt("the creation has timed out, or its shard is deleted already")
+    Error::in_doubt(
+        "the creation has timed out or given way to a restore, or its shard is deleted already",
+    )
 }
 
 fn unreadable(error: io::Error) -> Error {

@@ -219,16 +219,38 @@ impl<S: Shard> Client<S> {
     /// # Errors
     /// [`Error::HostRuns`] if a lost host runs, and [`Error::HostMissing`] if another does not.
     /// **Repeat the call until it succeeds**, because what it has forced serves nothing before
-    /// that.
+    /// that. [`Error::Invalid`] if the shard directory is lost, and all remaining hosts have
+    /// restarted since they last heard from it: call [`Client::force_ranges_with`] then.
     pub async fn force_ranges(&self, lost: &[NodeId]) -> Result<Vec<LostKeys>, Error> {
+        self.force(Call::ForceRanges(lost.to_vec())).await
+    }
+
+    /// As [`Client::force_ranges`], but also names **all** hosts that remain, each with its address
+    /// for clients. Each of them must answer.
+    ///
+    /// Prefer this call if the shard directory is lost. A host that was down or cut off may not
+    /// know the hosts that were added meanwhile, and would begin a second cluster beside them.
+    ///
+    /// # Errors
+    /// [`Error::HostRuns`] and [`Error::HostMissing`], as for [`Client::force_ranges`].
+    pub async fn force_ranges_with(
+        &self,
+        lost: &[NodeId],
+        remaining: &[(NodeId, impl AsRef<str>)],
+    ) -> Result<Vec<LostKeys>, Error> {
+        let remaining =
+            remaining.iter().map(|(host, address)| (*host, address.as_ref().to_owned()));
+        self.force(Call::ForceRangesWith(lost.to_vec(), remaining.collect())).await
+    }
+
+    async fn force(&self, call: Call) -> Result<Vec<LostKeys>, Error> {
         let mut attempts = self.attempts();
         // Some addresses are those of lost hosts, and their errors must not hide a host's answer.
         let mut answered = None;
         let mut is_in_doubt = false;
         loop {
             let address = attempts.gateway()?;
-            let call = Call::ForceRanges(lost.to_vec());
-            let error = match attempts.send_at(&address, None, call).await.result {
+            let error = match attempts.send_at(&address, None, call.clone()).await.result {
                 Ok(Served::Value(result)) => {
                     match result.decode::<Result<_, Error>>().map_err(Error::with_doubt)? {
                         Ok(lost) => return Ok(lost),

@@ -339,7 +339,9 @@ impl<S: Shard> ShardFront<S> {
             Call::Propose(.., command) => Some((Resource::Writes, command.1.0.len())),
             // The health and a recovery ask all hosts for these, so they wait for another resource.
             Call::Replicas | Call::Inventory(_) => Some((Resource::Processors, 1)),
-            Call::Health | Call::ForceRanges(_) => Some((Resource::DiskReads, 1)),
+            Call::Health | Call::ForceRanges(_) | Call::ForceRangesWith(..) => {
+                Some((Resource::DiskReads, 1))
+            }
             Call::Download(..) | Call::Upload(..) | Call::List => Some((Resource::DiskReads, 1)),
             _ => None,
         };

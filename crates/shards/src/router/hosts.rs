@@ -25,6 +25,10 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 /// reports, and then perhaps for an election.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// One attempt at a drain waits this often and this long for creations, which are usually quicker.
+const CREATION_PAUSES_MAX: u32 = 10;
+const CREATION_PAUSE: Duration = Duration::from_millis(100);
+
 impl<S: Shard> Router<S> {
     /// Asks all hosts for their replicas. This needs no quorum of any group.
     pub(crate) async fn health(&self) -> Health {
@@ -92,8 +96,10 @@ impl<S: Shard> Router<S> {
             let error = Error::TooFewHosts(host);
             return Err(if is_awaited { Error::unavailable(error) } else { error });
         }
+        self.await_new_groups(host).await.map_err(Error::with_doubt)?;
         let listed = self.read(move |directory| {
-            let entries = directory.ranges.values().filter(|entry| entry.uses_host(host));
+            let entries =
+                directory.ranges.values().filter(|it| it.uses_host(host, directory.round));
             entries.filter(|entry| !directory.is_deleting(&entry.range.header)).count()
         });
         let running = self.groups.hosts().into_iter().find(|own| own.id == host && own.is_up);
@@ -108,6 +114,20 @@ impl<S: Shard> Router<S> {
                  waiting"
             ))),
         }
+    }
+
+    /// Waits for the creations that may have chosen `host` before its drain began.
+    async fn await_new_groups(&self, host: NodeId) -> Result<(), Error> {
+        let new_groups = || self.read(move |directory| directory.new_groups_on(host));
+        let mut awaited = new_groups().await?;
+        for _ in 0..CREATION_PAUSES_MAX {
+            if awaited.is_empty() {
+                return Ok(());
+            }
+            self.runtime.sleep(CREATION_PAUSE).await;
+            awaited = &awaited & &new_groups().await?;
+        }
+        Err(Error::unavailable("a shard that is being created may get a replica there; call again"))
     }
 
     pub(super) async fn undrain(&self, host: NodeId) -> Result<Served, Error> {

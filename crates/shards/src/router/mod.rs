@@ -10,7 +10,7 @@ mod shards;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,7 +21,9 @@ use jangada::{
 use jangada_listen::{ResponseMemory, Share};
 
 use crate::balancer::ShardSettings;
-use crate::directory::{Change, Descriptor, Directory, HostReport, Load, Outcome};
+use crate::directory::{
+    Change, Descriptor, Directory, HostReport, Load, Outcome, RESTORES_VERSION,
+};
 use crate::error::Error;
 use crate::health::FROZEN;
 use crate::key::Key;
@@ -84,6 +86,10 @@ pub struct Router<S: Shard> {
     pub(crate) meters: Mutex<BTreeMap<GroupId, Meter>>,
     /// The hosts that have announced themselves, but that the copy lacks, with their addresses.
     announced: Mutex<BTreeMap<NodeId, String>>,
+    /// The remaining hosts that an operator has last named, with their addresses.
+    named: Mutex<BTreeMap<NodeId, String>>,
+    /// Whether this run of the host has followed a leader of the directory.
+    has_heard_leader: AtomicBool,
     started_at: Duration,
 }
 
@@ -123,6 +129,8 @@ impl<S: Shard> Router<S> {
             unlisted: Mutex::default(),
             meters: Mutex::default(),
             announced: Mutex::default(),
+            named: Mutex::default(),
+            has_heard_leader: AtomicBool::new(false),
         })
     }
 
@@ -137,13 +145,14 @@ impl<S: Shard> Router<S> {
         let own = self.root.read_at(OWN_STATE, |own, _| Arc::new(own.clone())).await.ok()?;
         // A member shows the term of a new history before it applies any entry under that leader.
         let root = self.root.status();
+        let has_caught_up = has_leader(&root) && root.applied == root.last;
+        self.has_heard_leader.fetch_or(has_leader(&root), Ordering::Relaxed);
         let mut copy = lock(&self.copy);
         if !own.is_valid_in(root.term) {
             return Some(copy.clone());
         }
 
         // After a restart the copy may be ahead, until the member has caught up with a leader.
-        let has_caught_up = has_leader(&root) && root.applied == root.last;
         if has_caught_up || own.position() >= copy.position() {
             *copy = own.clone();
         }
@@ -236,6 +245,7 @@ impl<S: Shard> Router<S> {
         if let Call::Locate(name, _)
         | Call::Find(name)
         | Call::Reserve(name)
+        | Call::ReserveRestore(name)
         | Call::Delete(name, _) = &call
         {
             check_name(name)?;
@@ -249,7 +259,12 @@ impl<S: Shard> Router<S> {
             Call::List => {
                 self.read(|directory| value(&Vec::from_iter(directory.shards.keys()))).await?
             }
-            Call::Reserve(name) => self.change(Change::Reserve(name)).await.map(Served::Directory),
+            Call::ReserveRestore(name) if self.knows_restores() => {
+                self.change(Change::ReserveRestore(name)).await.map(Served::Directory)
+            }
+            Call::Reserve(name) | Call::ReserveRestore(name) => {
+                self.change(Change::Reserve(name)).await.map(Served::Directory)
+            }
             Call::Renew(shard) => self.change(Change::Renew(shard)).await.map(Served::Directory),
             Call::Found(shard, contents) => {
                 self.found(shard, contents).await.map(Served::Directory)
@@ -267,7 +282,10 @@ impl<S: Shard> Router<S> {
             Call::Drain(host) => self.drain(host).await,
             Call::Undrain(host) => self.undrain(host).await,
             Call::RemoveHost(host) => self.remove_host(host).await,
-            Call::ForceRanges(lost) => value(&self.force_ranges(lost).await),
+            Call::ForceRanges(lost) => value(&self.force_ranges(lost, Vec::new()).await),
+            Call::ForceRangesWith(lost, remaining) => {
+                value(&self.force_ranges(lost, remaining).await)
+            }
             Call::Inventory(known) => value(&self.inventory(known).await),
             Call::Announce(host, address) => self.take_announcement(host, address),
             Call::Steps(steps) => self.take_steps(steps).await,
@@ -388,7 +406,9 @@ impl<S: Shard> Router<S> {
 
     fn contact(&self, id: NodeId) -> Contact {
         let address = lock(&self.copy).report_of(id).map(|report| report.address.clone());
+        let address = address.filter(|address| !address.is_empty());
         let address = address.or_else(|| lock(&self.announced).get(&id).cloned());
+        let address = address.or_else(|| lock(&self.named).get(&id).cloned());
         Contact { id, address: address.unwrap_or_default() }
     }
 
@@ -416,6 +436,21 @@ impl<S: Shard> Router<S> {
             return Err(Error::unavailable(FROZEN));
         }
         Ok(answer)
+    }
+
+    /// Whether all hosts apply the directory's commands of [`RESTORES_VERSION`].
+    fn knows_restores(&self) -> bool {
+        self.root.command_version() >= RESTORES_VERSION
+    }
+
+    /// A new epoch of fencing tokens, which is above `floor` whatever the clocks say.
+    async fn epoch_above(&self, floor: u64) -> Result<u64, Error> {
+        let change =
+            if self.knows_restores() { Change::EpochAbove(floor) } else { Change::NextEpoch };
+        match self.change(change).await? {
+            Outcome::Epoch(epoch) => Ok(epoch.max(floor.saturating_add(1))),
+            _ => Err(crate::protocol::unexpected()),
+        }
     }
 
     async fn change(&self, change: Change) -> Result<Outcome, Error> {

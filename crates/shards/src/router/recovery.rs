@@ -6,16 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use jangada::driver::HOST_ID_MAX;
 use jangada::{GroupId, GroupStatus, Index, NodeId, ReadLevel};
-use jangada_raft::RoleKind;
+use jangada_raft::{ADDRESS_BYTES_MAX, MEMBERS_MAX, RoleKind};
 
 use super::{OWN_STATE, Router, failed, has_leader};
 use crate::adoption::adopt;
-use crate::directory::{Change, Directory, Outcome};
+use crate::directory::{Change, Directory};
 use crate::error::Error;
 use crate::key::Span;
 use crate::lock;
@@ -45,16 +46,37 @@ const STEPS_TIMEOUT: Duration = Duration::from_secs(6);
 /// Limits the steps of a host in one attempt, so that they fit into a request.
 pub(crate) const STEPS_MAX: usize = 1024;
 
+const DIRECTORY_WAITS: &str =
+    "the shard directory waits for a leader, or for a host to catch up; see the health";
+
+const UNKNOWN_HOSTS: &str = "no remaining host has heard from the shard directory since its start, \
+    so other hosts may run of which they do not know; name all that remain in `force_ranges_with`";
+
 /// What each host has answered to a survey.
 type Answers = BTreeMap<NodeId, Result<Inventory, Error>>;
 
 impl<S: Shard> Router<S> {
     /// Takes the next steps of a forced recovery from the loss of these hosts. Succeeds with the
     /// lost keys once no step is left. Until then it fails, and the client calls again.
-    pub(super) async fn force_ranges(&self, lost: Vec<NodeId>) -> Result<Vec<LostKeys>, Error> {
+    /// `remaining` has all other hosts with their addresses, or is empty.
+    pub(super) async fn force_ranges(
+        &self,
+        lost: Vec<NodeId>,
+        remaining: Vec<(NodeId, String)>,
+    ) -> Result<Vec<LostKeys>, Error> {
+        let is_unfit = |(host, address): &(NodeId, String)| {
+            lost.contains(host) || address.len() > ADDRESS_BYTES_MAX
+        };
+        if remaining.len() > MEMBERS_MAX || remaining.iter().any(is_unfit) {
+            return Err(Error::invalid("name each host either as lost, or with its address"));
+        }
+        let named: Vec<NodeId> = remaining.iter().map(|(host, _)| *host).collect();
+        lock(&self.named).retain(|_, _| named.is_empty());
+        lock(&self.named).extend(remaining);
+
         let mut surveys = Vec::new();
         for _ in 0..SURVEYS {
-            surveys.push(self.survey_without(&lost).await?);
+            surveys.push(self.survey_without(&lost, &named).await?);
         }
         let mut earlier: Vec<Plan> = surveys.iter().map(Survey::plan).collect();
         let last = earlier.pop().expect("there is a survey");
@@ -62,6 +84,12 @@ impl<S: Shard> Router<S> {
         // Take the steps on which all plans agree. Only the next call can see their results.
         let range_steps = agreed_range_steps(&last, &earlier);
         let directory_step = agreed_directory_step(&last, &earlier);
+        if named.is_empty() && !surveys.iter().all(Survey::knows_hosts) {
+            return Err(match directory_step {
+                DirectoryStep::Force(..) => Error::invalid(UNKNOWN_HOSTS),
+                _ => Error::unavailable(DIRECTORY_WAITS),
+            });
+        }
         let changes_directory =
             matches!(directory_step, DirectoryStep::Force(..) | DirectoryStep::Adopt(_));
         if changes_directory || !range_steps.is_empty() {
@@ -81,9 +109,7 @@ impl<S: Shard> Router<S> {
             )));
         }
         if directory_step != DirectoryStep::Serve {
-            return Err(Error::unavailable(
-                "the shard directory waits for a leader, or for a host to catch up; see the health",
-            ));
+            return Err(Error::unavailable(DIRECTORY_WAITS));
         }
         if earlier.iter().any(|plan| plan.lost != last.lost) {
             return Err(Error::unavailable("the ranges have changed meanwhile; call again"));
@@ -93,13 +119,14 @@ impl<S: Shard> Router<S> {
 
     /// Asks all hosts that remain for their inventories. Fails if one of them does not answer, or
     /// if a host in `lost` still runs.
-    async fn survey_without(&self, lost: &[NodeId]) -> Result<Survey, Error> {
+    async fn survey_without(&self, lost: &[NodeId], named: &[NodeId]) -> Result<Survey, Error> {
         let current = self.read_current_directory().await;
         let is_current = current.is_some();
         let mut directory = current.unwrap_or_else(|| self.directory());
         // A host that was down may know none of those that remain. So hosts without a leader
         // announce themselves to each other.
-        let announced = if is_current { Vec::new() } else { self.announced_hosts()? };
+        let mut announced = if is_current { Vec::new() } else { self.announced_hosts()? };
+        announced.extend(named);
 
         // Ask the hosts that this one knows, and then those that their answers bring to light.
         let mut answers = Answers::new();
@@ -188,6 +215,8 @@ impl<S: Shard> Router<S> {
             report: self.introduction(),
             replicas,
             connected: self.connected_hosts(),
+            has_heard_leader: self.has_heard_leader.load(Ordering::Relaxed)
+                || has_leader(&self.root.status()),
             copy: if is_newer { Some(Directory::clone(&copy)) } else { None },
         }
     }
@@ -251,7 +280,11 @@ impl<S: Shard> Router<S> {
                 self.ask(host, Call::ForceDirectory(force), SURVEY_TIMEOUT).await.map(drop)
             }
             DirectoryStep::Adopt(history) => {
-                let adopted = adopt_surveyed(surveys, history);
+                let mut adopted = adopt_surveyed(surveys, history);
+                // An older host would take the IDs for the epochs.
+                if !self.knows_restores() {
+                    adopted.epoch_offset = 0;
+                }
                 tracing::warn!(
                     history,
                     shards = adopted.shards.len(),
@@ -350,10 +383,10 @@ impl<S: Shard> Router<S> {
             }
             // Resuming drops all keys outside `span`, so a range that serves must never do it.
             Step::Resume(_, span) => {
-                if !replica.header.is_some_and(|header| header.is_suspended) {
+                let Some(header) = replica.header.filter(|header| header.is_suspended) else {
                     return refused("is not suspended");
-                }
-                self.resume(group, span).await
+                };
+                self.resume(group, span, header.epoch).await
             }
             // A replica that has any data may be the last copy of its range.
             Step::Discard(_) => {
@@ -369,10 +402,8 @@ impl<S: Shard> Router<S> {
     /// Lets a suspended range serve `span`. A fencing token is an epoch with a log index, and a
     /// forced range may reuse the indexes of commands that it has lost. So it needs a new epoch, to
     /// keep its tokens above theirs.
-    async fn resume(&self, group: GroupId, span: Span) -> Result<(), Error> {
-        let Outcome::Epoch(epoch) = self.change(Change::NextEpoch).await? else {
-            return Err(unexpected());
-        };
+    async fn resume(&self, group: GroupId, span: Span, old_epoch: u64) -> Result<(), Error> {
+        let epoch = self.epoch_above(old_epoch).await?;
         let range = self.groups.get(group).map_err(Error::unavailable)?;
         tracing::warn!(%group, ?span, epoch, "a forced range serves these keys again");
         range.propose(RangeCommand::Resume(span, epoch)).await.map(drop).map_err(failed)

@@ -38,21 +38,29 @@ impl<S: Shard> Router<S> {
             }
         };
         first.as_ref().map(decode_command::<S>).transpose()?;
+        // Any client may send an empty range, and may guess the ID of an operator's restore.
+        let is_restore =
+            move |own: &Directory| own.creations.get(&shard).is_some_and(|it| it.is_restore);
+        if backup.is_none() && self.read(is_restore).await? {
+            return Err(Error::invalid("the shard is being restored"));
+        }
         let Outcome::Group(group, name) = self.change(Change::AddGroup(shard)).await? else {
             return Ok(Outcome::Refused);
         };
         let (all, replicas) = (self.groups.hosts(), self.settings.replicas);
-        let hosts = self.read(move |directory| choose(directory, group, &all, replicas)).await??;
+        // The directory has given out the group's ID after every epoch of the name's former shards.
+        let read = self.read(move |own| (choose(own, group, &all, replicas), own.epoch()));
+        let (hosts, epoch) = read.await?;
+        let hosts = hosts?;
         let own = self.groups.host_id();
         self.groups.create_as(group, backup, &[own]).await.map_err(|error| match error {
             GroupError::Restore(_) => Error::DamagedBackup(error.to_string()),
             _ => Error::unavailable(error),
         })?;
-        // The directory has given out the group's ID after every epoch of the name's former shards.
-        let (origin, epoch) = (Some(group), group.0);
-        let header = Header { name, shard, span, origin, epoch, ..Header::default() };
+        let mut header =
+            Header { name, shard, span, origin: Some(group), epoch, ..Header::default() };
         let filled = async {
-            self.fill(group, &header, first).await?;
+            self.fill(group, &mut header, first).await?;
             self.groups.set_hosts(group, &hosts).await.map_err(Error::unavailable)
         };
         if let Err(error) = filled.await {
@@ -69,10 +77,18 @@ impl<S: Shard> Router<S> {
     async fn fill(
         &self,
         group: GroupId,
-        header: &Header,
+        header: &mut Header,
         first: Option<Versioned>,
     ) -> Result<(), Error> {
         let range = self.groups.get(group).map_err(Error::unavailable)?;
+
+        // A backup from another cluster has a later epoch if one of the two has had a wrong clock.
+        let inherited = range.read(|range| range.header().map(|header| header.epoch)).await;
+        if let Some(floor) = inherited.map_err(Error::unavailable)?.filter(|it| *it >= header.epoch)
+        {
+            header.epoch = self.epoch_above(floor).await?;
+        }
+
         let version = first.as_ref().map_or(1, |Versioned(version, _)| *version);
         for _ in 0..VERSION_PAUSES_MAX {
             if version <= range.command_version().max(1) {
@@ -91,7 +107,7 @@ impl<S: Shard> Router<S> {
 
     /// Lets a new range serve at once. Its leader's agent would do that only in the next round.
     pub(super) async fn publish(&self, group: GroupId) -> Result<Served, Error> {
-        let listed = self.read(move |own| own.ranges.contains_key(&group).then_some(own.last_id));
+        let listed = self.read(move |own| own.ranges.contains_key(&group).then_some(own.epoch()));
         let Some(epoch) = listed.await? else {
             return Err(Error::unavailable("the shard directory does not list the range"));
         };

@@ -19,6 +19,7 @@ use jangada_kv::{
     Command, CommittedCommand, LeaseCommand, PrefetchPlan, ReadHandle, Reply, RequestOp,
     StandbyCommand, TxnRequest, WriteHandle,
 };
+use jangada_ops::revisions::RevisionScale;
 
 use prefetcher::Prefetcher;
 pub use reports::Reporting;
@@ -139,6 +140,23 @@ impl StateMachine for KvMachine {
         }
         let result = |o: jangada_kv::ApplyResult| ApplyResult { reply: o.reply, digest: o.digest };
         results.extend(applied.into_iter().map(result));
+    }
+
+    /// Skips the revisions that the lost entries may have used. The history is compacted, so caches
+    /// and watches read again.
+    fn begin_history(&mut self, date_ms: u64) {
+        self.notify_before_change();
+        let known = self.reader.read().revision().unsigned_abs();
+        self.machine.bump_revision(RevisionScale::STORE.first_revision(known, date_ms) - known);
+
+        let revision = self.reader.read().revision();
+        tracing::info!(before = known, revision, "a new history has begun");
+        if RevisionScale::STORE.is_behind(known, date_ms) {
+            tracing::warn!(
+                "the revision was ahead of the clock when the new history began; if a clock was \
+                 wrong, revisions that no backup shows may be used twice"
+            );
+        }
     }
 
     /// Returns how many entries can be applied without waiting for the disk. If the first of them

@@ -133,6 +133,8 @@ pub struct Config {
     pub client_address: Option<Address>,
     /// Makes this server the only voter, after the others are lost for good.
     pub force_new_cluster: bool,
+    /// Whether a forced recovery goes on although the backups are newer, or cannot be read.
+    pub ignores_backups: bool,
     /// The backup with which a new ensemble begins.
     pub restore_from: Option<Location>,
     /// Whether `restore_from` may name a file that was not written with the backups' key.
@@ -303,6 +305,7 @@ impl Config {
             data_dir,
             client_address,
             force_new_cluster: false,
+            ignores_backups: false,
             restore_from: None,
             allows_unauthenticated_backup: false,
             warnings,
@@ -351,8 +354,9 @@ impl Config {
     pub(crate) fn check_restore(&self) -> Result<(), BackupError> {
         let Some(location) = &self.restore_from else { return Ok(()) };
         let key = self.backup_key_file.as_deref().map(Key::read).transpose()?;
-        let is_found = Repository::open(location, key)
-            .and_then(|repository| Ok(RestorePlan::of(&repository, Moment::Newest)?.is_some()));
+        let is_found = Repository::open(location, key).and_then(|repository| {
+            Ok(RestorePlan::of(&repository.with_deleted()?, Moment::Newest)?.is_some())
+        });
         let problem = match is_found {
             Ok(true) => return Ok(()),
             Ok(false) => "there is no backup".to_owned(),

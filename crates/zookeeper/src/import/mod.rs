@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 
 use jangada_ops::backup::RestorePlan;
 pub(crate) use jangada_ops::life_cycle::{FileKind, FileSystem, LocalFiles};
+use jangada_ops::revisions::{RevisionScale, date_of};
 
 use crate::state::{FirstTree, Origin, Password, Position};
 use crate::tree::image::{self, Loaded};
@@ -293,8 +294,13 @@ impl<F: FileSystem> Files<F> {
 }
 
 /// Reads a backup as the first tree of a new cluster. The sessions and their ephemeral nodes are
-/// dropped, because their clients may have seen later states than the backup has.
-pub(crate) fn restored(input: &mut dyn Read, plan: &RestorePlan) -> io::Result<FirstTree> {
+/// dropped, because their clients may have seen later states than the backup has. The zxids go
+/// on from the present time, `unix_ms`.
+pub(crate) fn restored(
+    input: &mut dyn Read,
+    plan: &RestorePlan,
+    unix_ms: u64,
+) -> io::Result<FirstTree> {
     let Loaded { mut tree, digest, .. } = image::read(input)?;
     let mut zxid = digest.map_or(0, |digest| digest.zxid).max(plan.revision_max.cast_signed());
     tree.root().walk("", |_, node| zxid = zxid.max(node.stored.mzxid).max(node.stored.pzxid));
@@ -303,8 +309,8 @@ pub(crate) fn restored(input: &mut dyn Read, plan: &RestorePlan) -> io::Result<F
     }
     tree.add_built_in_nodes();
     quota::restart_all(&mut tree);
-    // Skips at least 2^32 zxids, which the lost cluster may have used after the backup.
-    let (base, parent) = (((zxid >> 32) + 2) << 32, plan.last().and_then(|name| name.position));
+    let base = RevisionScale::ZXIDS.first_revision(zxid.unsigned_abs(), date_of(unix_ms));
+    let (base, parent) = (base.cast_signed(), plan.last().and_then(|name| name.position));
     Ok(FirstTree { tree, sessions: Default::default(), base, parent })
 }
 

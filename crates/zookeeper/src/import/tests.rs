@@ -154,7 +154,7 @@ fn a_restored_tree_has_no_sessions_and_no_ephemeral_nodes() {
     let mut file =
         File::open(Path::new(TESTDATA).join("version-2/snapshot.15")).expect("it is there");
     let FirstTree { tree, sessions, base, .. } =
-        restored(&mut file, &Default::default()).expect("it is whole");
+        restored(&mut file, &Default::default(), 0).expect("it is whole");
     assert!(
         sessions.is_empty()
             && tree.get("/before/live").is_none()

@@ -237,6 +237,7 @@ pub(crate) fn repository(config: &Config, location: &Location) -> Result<Reposit
 /// Downloads the chosen backup and reads its tree. The temporary file `scratch` is unlinked as soon
 /// as it is open, so a crash during the download leaves nothing behind.
 pub(crate) fn download(repository: &Repository, scratch: &Path) -> Result<FirstTree, BackupError> {
+    let repository = &repository.with_deleted()?;
     let location = repository.location();
     let attempt = |plan: &RestorePlan| {
         let mut file =
@@ -260,5 +261,6 @@ pub(super) fn fetch_tree(
 ) -> Result<FirstTree, BackupError> {
     repository.get_full(&plan.full, scratch)?;
     scratch.rewind()?;
-    import::restored(scratch, plan).map_err(|error| BackupError::of_content(&plan.full, error))
+    import::restored(scratch, plan, jangada_ops::timestamp::unix_ms())
+        .map_err(|error| BackupError::of_content(&plan.full, error))
 }

@@ -231,6 +231,11 @@ impl Service {
         }
     }
 
+    /// Passes on the beginning of a history; see [`State::begin_history`].
+    pub(crate) fn begin_history(&mut self, date_ms: u64) {
+        self.state.begin_history(date_ms);
+    }
+
     /// Applies the command of the entry at `index`, which has the time `time_ms`. Returns a digest
     /// of the whole tree and of the reply, by which the members compare their states.
     ///

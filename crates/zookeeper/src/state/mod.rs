@@ -48,6 +48,8 @@ pub use origin::{Origin, Position};
 use writes::Transaction;
 pub(crate) use writes::{Change, ChangeKind};
 
+use jangada_ops::revisions::RevisionScale;
+
 use crate::acl::{self, Caller};
 use crate::ensemble::{Ensemble, ServerId};
 use crate::tree::image::{Digest, Image};
@@ -321,6 +323,16 @@ impl State {
             self.zxid = zxid;
         }
         Ok(outcome)
+    }
+
+    /// Skips the zxids that the entries which a forced recovery has lost may have used. Clients
+    /// that have seen those can then connect again.
+    pub(crate) fn begin_history(&mut self, date_ms: u64) {
+        let Phase::Open { base } = &mut self.phase else { return };
+        // The next command's zxid is the base plus its index, and so above the base.
+        *base =
+            RevisionScale::ZXIDS.first_revision(self.zxid.unsigned_abs(), date_ms).cast_signed();
+        self.zxid = *base;
     }
 
     /// Whether the session exists and belongs to the connection `owner`.

@@ -22,11 +22,14 @@ const CLOCK_TOKEN: u64 = (1 << 40) + 1;
 /// The header in which a member tells an agent its cluster ID.
 const CLUSTER_HEADER: &str = "x-jangada-cluster";
 
+/// The header by which an agent tells a restored cluster from an unrelated one.
+const ORIGIN_HEADER: &str = "x-jangada-origin";
+
 /// The header with the index of a query's answer.
 pub(super) const INDEX_HEADER: &str = "x-consul-index";
 
 /// The headers of a response that the simulated clients need.
-const HEADERS: [&str; 2] = [INDEX_HEADER, CLUSTER_HEADER];
+const HEADERS: [&str; 3] = [INDEX_HEADER, CLUSTER_HEADER, ORIGIN_HEADER];
 
 /// Returns where a member serves Consul's API. The last 64 bits of the address are its ID.
 pub(super) fn socket_of(member: NodeId) -> SocketAddr {
@@ -62,8 +65,10 @@ impl Front {
             let response =
                 consul.answer(request, (from, 0).into(), &Limiter::new(&ample_limits())).await;
             let value_of = |name| response.headers().get(name).map_or(&b"0"[..], AsRef::as_ref);
-            let ([index, cluster_id], status) = (HEADERS.map(value_of), response.status());
-            [status.as_str().as_bytes(), index, cluster_id, response.body()].join(&b' ').into()
+            let ([index, cluster_id, origin], status) = (HEADERS.map(value_of), response.status());
+            [status.as_str().as_bytes(), index, cluster_id, origin, response.body()]
+                .join(&b' ')
+                .into()
         })
     }
 }
@@ -73,7 +78,10 @@ pub(super) fn decode(bytes: &[u8]) -> Option<http::Response<Bytes>> {
     let mut parts = bytes.splitn(HEADERS.len() + 2, |byte| *byte == b' ');
     let mut response = http::Response::builder().status(parts.next()?);
     for name in HEADERS {
-        response = response.header(name, parts.next()?);
+        let value = parts.next()?;
+        if name != ORIGIN_HEADER || value != b"0" {
+            response = response.header(name, value);
+        }
     }
     response.body(Bytes::copy_from_slice(parts.next()?)).ok()
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use jangada_kv::auth::{AuthCommand, AuthInfo, PasswordHash, TOKEN_KEY_BYTES, TokenKey};
 use jangada_kv::{Command, DeleteRangeRequest, PutRequest, RangeRequest, ReadHandle};
+use jangada_ops::backup::Lineage;
 use jangada_sim::choices::Choices;
 use jangada_sim::faults::Fault;
 use jangada_sim::world::World;
@@ -39,7 +40,10 @@ impl Operator {
         choices: &mut Choices,
     ) -> bool {
         if world.is_possible(Fault::BackupRestored) && choices.below(BACKUP_ONE_IN) == 0 {
-            let taken = world.machine(*choices.pick(&world.members())).and_then(Backup::take);
+            // A server draws the origin before it takes its first backup.
+            let machine = world.machine(*choices.pick(&world.members()));
+            let machine = machine.filter(|machine| !machine.reader().read().lineage().is_empty());
+            let taken = machine.and_then(Backup::take);
             self.backup = taken.or(self.backup.take());
         }
         let Some(backup) = self.backup.take_if(|_| world.should_inject(Fault::BackupRestored))
@@ -54,6 +58,14 @@ impl Operator {
     /// Returns the commands that bring the users and the tokens in `store` closer to what they
     /// should be. So a lost command, a late one and a restore need no care.
     pub(super) fn commands(&self, store: &ReadHandle, state: &State) -> Vec<Command> {
+        if store.read().lineage().is_empty() {
+            let mut lineage = Lineage::default();
+            lineage.origin = Some(1);
+            return vec![Command::Lineage {
+                expected: Bytes::new(),
+                lineage: lineage.encode().into(),
+            }];
+        }
         if !self.wants_authentication {
             return Vec::new();
         }

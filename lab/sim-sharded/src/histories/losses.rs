@@ -304,6 +304,7 @@ pub fn forced_directory_adopts_a_shard_that_it_has_missed() -> Result<(), String
         world.perform(host.expect("it has replicas"), |all| all.set_hosts(range, &[A, E, F]))?;
         world.run_for(SECOND_US)?;
         world.lose(&[B, C, D]);
+        world.expect(world.checker.is_directory_lost, "the directory has lost its majority")?;
         // Without its agent, a host saves no copy. Its member then replays its log without a
         // leader.
         [A, E, F].into_iter().for_each(|host| world.end(host, Death::PowerLost));

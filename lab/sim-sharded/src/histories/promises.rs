@@ -162,15 +162,16 @@ pub fn shards_serve_while_the_directory_has_no_quorum() -> Result<(), String> {
 /// The two lost replicas of a range are a majority, and could still serve. So its deletion ends
 /// only once they have returned.
 pub fn deletion_waits_for_a_range_without_a_quorum() -> Result<(), String> {
-    run(&|world, _| {
+    run(&|world, range| {
         let client = world.client_of_reported_cluster()?;
-        [B, C].into_iter().for_each(|host| world.keep_down(host));
+        let lost = world.take_down_majority_of(range)?;
         world.has_agents = true;
         world.model.set(0, Existence::Unknown);
         let deleted = world.begin(OUTSIDE, async move { client.delete(SHARDS[0]).await });
         world.run_for(20 * SECOND_US)?;
         world.expect(deleted.borrow().is_none(), "a deletion waits for a lost majority")?;
-        [B, C].into_iter().for_each(|host| world.bring_up(host));
+        world.expect(world.directory().shards[SHARDS[0]].is_deleting, "the deletion has begun")?;
+        lost.into_iter().for_each(|host| world.bring_up(host));
         let is_deleted = world.wait("the deletion", &deleted)? == Ok(true);
         world.model.set(0, Existence::Absent);
         world.expect(is_deleted, "the deletion ends")
@@ -182,7 +183,7 @@ pub fn deletion_waits_for_a_range_without_a_quorum() -> Result<(), String> {
 pub fn range_that_returns_serves_only_before_its_deletion_ends() -> Result<(), String> {
     run(&|world, range| {
         let client = world.client_of_reported_cluster()?;
-        [B, C].into_iter().for_each(|host| world.keep_down(host));
+        let lost = world.take_down_majority_of(range)?;
         world.has_agents = true;
         world.model.set(0, Existence::Unknown);
         let deleting = async move { client.delete(SHARDS[0]).await };
@@ -192,9 +193,9 @@ pub fn range_that_returns_serves_only_before_its_deletion_ends() -> Result<(), S
 
         // The first host has the seal in its log, and would bring it to the others.
         world.keep_down(A);
-        [B, C].into_iter().for_each(|host| world.bring_up(host));
+        lost.into_iter().for_each(|host| world.bring_up(host));
         world.run_for(3 * SECOND_US)?;
-        let answer = world.ask(B, (0, range), world.put(LEFT_KEY));
+        let answer = world.ask(lost[0], (0, range), world.put(LEFT_KEY));
         let is_served = world.wait("a write", &answer)?.is_ok();
         world.bring_up(A);
         world.expect(is_served, "a range that nobody has sealed serves")
@@ -326,6 +327,17 @@ pub fn backup_that_meets_a_split_on_the_worker_fails() -> Result<(), String> {
 }
 
 impl World {
+    /// Puts a range on `A` and on two hosts that the directory can do without, and stops those two.
+    fn take_down_majority_of(&mut self, range: GroupId) -> Result<[NodeId; 2], Stopped> {
+        self.run_for(SECOND_US)?;
+        let pairs = [[B, C], [B, D], [B, E], [C, D], [C, E], [D, E]];
+        let spare = pairs.into_iter().find(|pair| self.directory_outlasts(pair));
+        let [first, second] = spare.expect("of four hosts, two are no majority of the voters");
+        self.perform(A, |groups| groups.set_hosts(range, &[A, first, second]))?;
+        [first, second].into_iter().for_each(|host| self.keep_down(host));
+        Ok([first, second])
+    }
+
     /// Lets all hosts report, but not yet carry out a plan. Returns a client that reaches only `F`.
     pub(super) fn client_of_reported_cluster(&mut self) -> Result<Client<Observed>, Stopped> {
         self.has_agents = true;

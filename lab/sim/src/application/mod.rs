@@ -225,6 +225,10 @@ impl<M: StateMachine> StateMachine for Recorder<M> {
         });
     }
 
+    fn begin_history(&mut self, date_ms: u64) {
+        self.machine.begin_history(date_ms);
+    }
+
     fn commits_each_batch(&self) -> bool {
         self.machine.commits_each_batch()
     }

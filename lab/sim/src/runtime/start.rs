@@ -118,10 +118,18 @@ pub fn recover(
     let mut log = LogThread::new(wal, disk.clone());
     let wal = log.shared.wal_mut();
     if settings.forces_new_cluster {
-        let force = Force { own: id, addresses, command: None };
-        force_single_member(force, wal, &mut recovered, &applied, |_| Ok(()))?;
+        let force = Force { own: id, addresses, clock_ms: settings.now.wall_ms };
+        force_single_member(force, wal, &mut recovered, &applied, |_, _| Ok(0))?;
     }
-    let own = own_list_entry(id, addresses, &record, wal, &mut recovered, &applied)?;
+    let own = own_list_entry(
+        id,
+        addresses,
+        &record,
+        wal,
+        &mut recovered,
+        &applied,
+        settings.now.wall_ms,
+    )?;
     let time_ms = last_time_ms(wal, &recovered)?;
 
     let metadata = MemberMetadata::decode(&recovered.metadata).map_err(ExitReason::start)?;

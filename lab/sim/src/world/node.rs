@@ -274,7 +274,7 @@ impl<A: Application> SimNode<A> {
                     let flip = |aim: BitFlipTarget| aim.flip(&self.disk, state.applied.index);
                     self.flipped = self.aim.take().and_then(flip);
                 }
-                Found::Log(recovered) => at_start = Some(self.found_log(recovered)),
+                Found::Log(recovered) => at_start = Some(self.found_log(recovered, now)),
             })?;
         let (hard_state, range) = at_start.expect("a recovery finds a log");
         let (machine, seen) = Recorder::new(machine, self.placement, A::wrong_command);
@@ -306,11 +306,11 @@ impl<A: Application> SimNode<A> {
     }
 
     /// Notes the log that a start has found, if that start may append an entry to it.
-    fn found_log(&mut self, recovered: &Recovered) -> (HardState, LogIdRange) {
+    fn found_log(&mut self, recovered: &Recovered, now: Now) -> (HardState, LogIdRange) {
         let (hard_state, log) = (recovered.hard_state, recovered.range.clone());
         if self.forces_new_cluster || recovered.configuration.voters == [self.id] {
             let term = match self.forces_new_cluster {
-                true => hard_state.term.next_history(),
+                true => hard_state.term.after_force(Some(now.wall_ms)),
                 false => Term(hard_state.term.0 + 1),
             };
             let decides = Written::alone(self.id, term, log.last_log_id());

@@ -1,5 +1,4 @@
-//! Restores a backup in place of all members, and drops all observations of the old cluster. Only
-//! after this operation may clients see a lower revision than before.
+//! Restores a backup in place of all members, and drops all observations of the old cluster.
 
 use jangada_raft::{Configuration, Index, NodeId};
 

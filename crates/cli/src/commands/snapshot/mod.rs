@@ -1,7 +1,7 @@
 //! `snapshot`: saves, checks and restores snapshot files.
 
 mod pipe;
-mod stored;
+pub(super) mod stored;
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -275,8 +275,8 @@ pub(crate) fn check_kind(path: &Path) -> Result<(), Failure> {
         b"redb" => {
             "is the store of a Jangada member, not a snapshot: unlike etcd's, its member/snap/db \
              is no backup, since it lacks the large values and the latest writes; back up with \
-             'jangada snapshot save'; to recover from a whole data directory, start the server \
-             there with --force-new-cluster"
+             'jangada snapshot save'; to recover from a whole data directory, run 'jangada \
+             recover'"
         }
         _ => return Ok(()),
     };
@@ -310,7 +310,7 @@ fn status(options: &arguments::Client, path: &Path) -> Result<(), Failure> {
 
 /// Makes the data directory, and also returns its path.
 pub(crate) fn restore_directory(what: &SnapshotRestore) -> Result<(Restored, String), Failure> {
-    if what.mark_compacted && what.bump_revision == 0 {
+    if what.mark_compacted && what.bump_revision == Some(0) {
         return Err(Failure::Usage(
             "--mark-compacted goes with a --bump-revision above 0".to_owned(),
         ));
@@ -342,8 +342,8 @@ pub(crate) fn restore_directory(what: &SnapshotRestore) -> Result<(Restored, Str
         &Restoration {
             snapshot: file.path.clone(),
             skip_hash_check: what.skip_hash_check,
-            bump_revision: if what.standby { 0 } else { what.bump_revision },
-            revision_min: file.plan.common_revision(what.bump_revision),
+            bump_revision: if what.standby { Some(0) } else { what.bump_revision },
+            revision_min: file.plan.revision_min(jangada_ops::timestamp::unix_ms()),
             standby: what.standby,
         },
     )?;

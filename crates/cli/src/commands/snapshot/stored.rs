@@ -7,8 +7,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use jangada_ops::backup::{
-    self, Backup, BackupError, BackupKind, Catalog, Chain, Key, Location, Moment, Repository,
-    RestorePlan, Retention, Timeline, TimelineId,
+    self, Backup, BackupError, BackupKind, Catalog, Chain, Key, Location, Moment, Pruned,
+    Repository, RestorePlan, Retention, Timeline, TimelineId,
 };
 use jangada_ops::timestamp;
 use serde_json::json;
@@ -29,7 +29,7 @@ impl From<BackupError> for Failure {
 }
 
 /// The repository of `path`; `None` if that is a plain file without a key.
-pub(super) fn repository_of(path: &Path, key: &BackupKey) -> Result<Option<Repository>, Failure> {
+pub(crate) fn repository_of(path: &Path, key: &BackupKey) -> Result<Option<Repository>, Failure> {
     let text = path.to_string_lossy();
     if is_plain_file(path) && key.backup_key_file.is_none() {
         return Ok(None);
@@ -56,8 +56,8 @@ fn is_plain_file(path: &Path) -> bool {
 }
 
 /// A snapshot file. A temporary one is deleted on drop.
-pub(super) struct Fetched {
-    pub(super) path: PathBuf,
+pub(crate) struct Fetched {
+    pub(crate) path: PathBuf,
     /// How it was chosen, if it is from a directory.
     pub(super) plan: RestorePlan,
     _directory: Option<TempDir>,
@@ -107,15 +107,27 @@ pub(super) fn save(
             "Warning: nothing is deleted, because this store's snapshots cannot be told from \
              another's; start its server with --external-backup-url"
         ),
-        Some(retention) => retention.prune_saved(repository, backup).map_err(|error| {
-            Failure::Failed(format!("the snapshot is saved, but older ones stay: {error}"))
-        })?,
+        Some(retention) => {
+            let stay = |cause: String| {
+                Failure::Failed(format!("the snapshot is saved, but older ones stay: {cause}"))
+            };
+            let pruned = retention.prune_saved(repository, backup);
+            let pruned = pruned.map_err(|error| stay(error.to_string()))?;
+            if pruned.leaves_versions {
+                tell!("Warning: {}", Pruned::LIFECYCLE_ADVICE);
+            }
+            if pruned.undeleted > 0 {
+                let cause = "the store refuses to delete them; unless they are locked, give the \
+                             bucket a lifecycle rule that expires them";
+                return Err(stay(cause.to_owned()));
+            }
+        }
     }
     Ok((saved, revision, repository.location().with_object(&name).to_string()))
 }
 
 /// The snapshot at `path` as a plain file. Of a directory, it takes the state at `moment`.
-pub(super) fn fetch(path: &Path, moment: Moment, key: &RestoreKey) -> Result<Fetched, Failure> {
+pub(crate) fn fetch(path: &Path, moment: Moment, key: &RestoreKey) -> Result<Fetched, Failure> {
     let Some(repository) = repository_of(path, &key.key)? else {
         if moment != Moment::Newest {
             return Err(Failure::Usage(
@@ -129,19 +141,14 @@ pub(super) fn fetch(path: &Path, moment: Moment, key: &RestoreKey) -> Result<Fet
         });
     };
     let repository = repository.allow_unauthenticated(key.allow_unauthenticated_backup);
+    let repository = repository.with_deleted().map_err(BackupError::from)?;
     let location = repository.location();
     let file = temporary()?;
 
     // If a backup is damaged, the restore may call this again with another plan. Each attempt
     // begins with empty files.
     let attempt = |plan: &RestorePlan| {
-        tell!("Fetching {}", location.with_object(&plan.to_string()));
-        plan.notes().for_each(|note| tell!("Warning: {note}"));
-        let progress = |done: usize| {
-            if done > 0 && done.is_multiple_of(PROGRESS_INTERVAL) {
-                tell!("Fetched {done} of {} incremental backups", plan.incrementals.len());
-            }
-        };
+        let progress = announce(location, plan);
         let mut scratch = tempfile::tempfile()?;
         let mut out = File::create(&file.path)?;
         jangada_etcd::etcd_file::fetch(&repository, plan, (&mut scratch, &mut out), progress)
@@ -149,6 +156,18 @@ pub(super) fn fetch(path: &Path, moment: Moment, key: &RestoreKey) -> Result<Fet
     let fetched = backup::restore(&repository, moment, attempt)?;
     let (plan, ()) = fetched.ok_or_else(|| Failure::Failed(format!("{location} has no backup")))?;
     Ok(Fetched { plan, ..file })
+}
+
+/// Tells that `plan` is being fetched. Returns what tells how many of its backups are done.
+pub(crate) fn announce(location: &Location, plan: &RestorePlan) -> impl Fn(usize) + use<> {
+    tell!("Fetching {}", location.with_object(&plan.to_string()));
+    plan.notes().for_each(|note| tell!("Warning: {note}"));
+    let all = plan.incrementals.len();
+    move |done| {
+        if done > 0 && done.is_multiple_of(PROGRESS_INTERVAL) {
+            tell!("Fetched {done} of {all} incremental backups");
+        }
+    }
 }
 
 /// A row of `snapshot list`.
@@ -167,7 +186,8 @@ pub(super) fn list(
 ) -> Result<(), Failure> {
     let location = Location::of_directory(directory)?;
     let key = key.backup_key_file.as_deref().map(Key::read).transpose()?;
-    let catalog = Catalog::of(&Repository::open(&location, key)?).map_err(BackupError::from)?;
+    let repository = Repository::open(&location, key)?.with_deleted();
+    let catalog = repository.and_then(|all| Catalog::of(&all)).map_err(BackupError::from)?;
 
     let rows = rows_of(&catalog);
     match options.output.unwrap_or(Format::Simple) {

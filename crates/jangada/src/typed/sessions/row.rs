@@ -58,7 +58,7 @@ impl LastUse {
 
     /// Whether a forced recovery lies between this use and the entry `now`.
     pub(super) fn is_before_force(self, now: LastUse) -> bool {
-        self.term.forced_recoveries() != now.term.forced_recoveries()
+        now.term.is_forced_since(self.term)
     }
 
     /// For how long a session has certainly been idle at the entry `now`. Each term's lease time

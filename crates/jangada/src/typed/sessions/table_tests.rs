@@ -86,10 +86,10 @@ fn sessions_outlast_an_election_and_a_restore_but_no_forced_recovery() {
     assert_eq!(counter.add(session, 1, 0), Applied(1));
     (counter.term, counter.now_ms) = (Term(2), 0);
     assert_eq!(counter.add(session, 1, 0), Applied(1));
-    counter.term = counter.term.after_restores(1);
+    counter.term = counter.term.after_restore(None).after_restore(Some(0));
     assert_eq!(counter.add(session, 1, 0), Applied(1));
     // No command lies between the recovery and the backup.
-    counter.term = counter.term.next_history().after_restores(1);
+    counter.term = counter.term.after_force(Some(0)).after_restore(Some(0));
     assert_eq!(counter.add(session, 1, 0), Refused(Unknown));
 }
 

@@ -112,11 +112,11 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         self.runtime.draw_secret(&mut random)?;
         let id =
             TimelineId { cluster: self.member.cluster_id(), number: u32::from_le_bytes(random) };
-        let new = Lineage::begin(id, parent, self.member.unix_ms());
+        let since_ms = self.member.unix_ms();
 
         self.update(|lineage| {
             if lineage.timeline == old.timeline {
-                lineage.clone_from(&new);
+                *lineage = lineage.begin(id, parent, since_ms);
             }
         })
         .await;

@@ -36,6 +36,7 @@ use bytes::Bytes;
 
 use self::duties::Duty;
 use self::survey::Surveys;
+pub(super) use self::survey::{has_newest_full, has_other_history};
 use self::writer::Uploads;
 use super::{BackupError, Consensus, Lineage, Location, Repository, Retention, Subject};
 use crate::application::Application;
@@ -167,8 +168,8 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
             self.repeat(&[], short, async || Ok(self.report())),
             self.repeat(&[], short, async || self.assign_duties().await),
             self.repeat(both, short, async || self.survey_if_due().await),
-            self.repeat(writing, short, async || self.take_incremental_if_due().await),
-            self.repeat(writing, long, async || self.take_full_if_due().await),
+            self.repeat(writing, short, async || self.making_room(self.take_incremental_if_due().await).await),
+            self.repeat(writing, long, async || self.making_room(self.take_full_if_due().await).await),
             self.repeat(&[], long, async || self.prune_if_due().await),
             self.repeat(verifying, short, async || self.verify_incrementals().await),
             self.repeat(verifying, long, async || self.verify_full_or_test_restore().await),

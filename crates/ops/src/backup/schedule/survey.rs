@@ -147,8 +147,9 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
                 %location,
                 own = lineage.timeline.map(|id| id.to_string()),
                 others = others.join(", "),
-                "another cluster has backups in this directory, so a restore will wait until it is \
-                 told which to take; give that cluster a directory of its own, and move its backups"
+                "another cluster or history has backups in this directory, so a restore will wait \
+                 until it is told which to take; they may hold writes that this cluster lacks, so \
+                 keep them; see 'Two clusters in one directory' in docs/operating/backup.md"
             );
         }
         if foreign > before.foreign_objects {
@@ -322,7 +323,7 @@ fn newest_listed_full(catalog: &Catalog, lineage: &Lineage) -> Option<BackupName
 }
 
 /// Whether the directory is the one with the cluster's newest full backup, or may take its place.
-pub(super) fn has_newest_full(catalog: &Catalog, lineage: &Lineage) -> bool {
+pub(crate) fn has_newest_full(catalog: &Catalog, lineage: &Lineage) -> bool {
     // Any directory will do for the first backup.
     let Some(recorded) = &lineage.full else { return true };
     if catalog.mentions(recorded.name) {
@@ -341,7 +342,7 @@ pub(super) fn has_newest_full(catalog: &Catalog, lineage: &Lineage) -> bool {
 
 /// Whether a backup builds on a tip that this cluster has never recorded. A writer continues only
 /// recorded backups (backup invariant 1), so that one was recorded in another history of the log.
-pub(super) fn has_other_history(own: &Timeline, lineage: &Lineage) -> bool {
+pub(crate) fn has_other_history(own: &Timeline, lineage: &Lineage) -> bool {
     // An incremental backup has its writer's tip in its name, and a full backup in its manifest.
     let in_names = own.backups.iter().filter_map(|backup| backup.name.after());
     let in_manifest = own.lineage.as_ref().and_then(|stored| stored.tip.as_ref());

@@ -17,8 +17,8 @@ use tokio::sync::Mutex;
 use super::survey::{has_newest_full, has_other_history};
 use super::{Schedule, Step, StepResult, TICK};
 use crate::backup::{
-    BackupError, BackupKind, BackupName, Catalog, Consensus, Digest, Lineage, Link, Repository,
-    State, Subject,
+    BackupError, BackupKind, BackupName, Catalog, Consensus, Digest, Lineage, Link, Pruned,
+    Repository, Retention, State, Subject,
 };
 use crate::runtime::Runtime;
 
@@ -386,8 +386,7 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
         self.uploads.note(full.name.index(), as_of);
     }
 
-    /// Prunes whenever a full backup was taken or verified, and at least once in each interval. So
-    /// it also makes room in a bucket that is too full for the next backup.
+    /// Prunes whenever a full backup was taken or verified, and at least once in each interval.
     pub(super) async fn prune_if_due(&self) -> StepResult {
         let Some(lineage) = self.as_writer() else { return Ok(Step::Idle) };
         if !self.knows_chain(&lineage) {
@@ -409,10 +408,34 @@ impl<C: Consensus, S: Subject, R: Runtime> Schedule<C, S, R> {
 
         let retention = self.settings.retention;
         let lineage = Lineage::clone(&lineage);
-        let left = self.blocking(move |repository| retention.prune(repository, &lineage)).await?;
+        let pruned = self.blocking(move |repository| retention.prune(repository, &lineage)).await?;
         self.uploads.pruned.set(Some(pruning));
-        self.status.update(|figures| figures.expired_objects = left);
+        let has_warned = self.status.update(|figures| {
+            figures.expired_objects = pruned.undeleted;
+            std::mem::replace(&mut figures.leaves_versions, pruned.leaves_versions)
+        });
+        if pruned.leaves_versions && !has_warned {
+            tracing::warn!(location = %self.settings.location, "{}", Pruned::LIFECYCLE_ADVICE);
+        }
         Ok(Step::Done)
+    }
+
+    /// Passes on the result of an upload. If the store was full, it first deletes the oldest chain,
+    /// because a new backup is worth more than an old one.
+    pub(super) async fn making_room(&self, uploaded: StepResult) -> StepResult {
+        let Err(BackupError::Io(error)) = &uploaded else { return uploaded };
+        let is_full =
+            matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        let lineage = Lineage::clone(&self.lineage());
+        if !is_full || !self.holds(lineage.writer) || !self.knows_chain(&lineage) {
+            return uploaded;
+        }
+
+        let make_room = move |repository: &Repository| Retention::make_room(repository, &lineage);
+        if let Some(name) = self.blocking(make_room).await? {
+            tracing::warn!(%name, "the store is full, so the oldest backup was deleted early");
+        }
+        uploaded
     }
 
     /// Uploads the changes that this member has and the directory lacks, within ten seconds. Call

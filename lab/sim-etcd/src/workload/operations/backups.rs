@@ -53,7 +53,7 @@ impl Backup {
             let what = Restoration {
                 snapshot: snapshot.clone(),
                 skip_hash_check: false,
-                bump_revision: 0,
+                bump_revision: None,
                 revision_min: 0,
                 standby: false,
             };

@@ -5,8 +5,11 @@
 //!
 //! 1. A member never shows a lower revision than before, even after a restart.
 //! 2. At the end of the run the store contains every acknowledged write.
+//! 3. With right clocks, a new history gives out only higher revisions and terms than all earlier
+//!    ones, over any sequence of forced recoveries and restores.
 
 pub(crate) mod backups;
+mod histories;
 mod migrations;
 mod probes;
 mod tokens;
@@ -34,6 +37,7 @@ use super::credentials::Credential;
 use super::service::{Answered, CallEvent, CallId, Refusal, Service};
 use crate::store::StoreApplication;
 use backups::Backup;
+use histories::Histories;
 use tokens::Tokens;
 
 /// The number of writing clients, each with one request in flight at a time.
@@ -139,6 +143,7 @@ pub struct Operations {
     restored: u64,
     /// The highest revision that each member has shown (rule 1).
     highest_revisions: BTreeMap<NodeId, i64>,
+    histories: Histories,
     /// The boot IDs of the processes whose names the cluster knows.
     published: BTreeSet<u64>,
     servers: u64,
@@ -175,6 +180,7 @@ impl Default for Operations {
             backup: None,
             restored: 0,
             highest_revisions: BTreeMap::new(),
+            histories: Histories::default(),
             published: BTreeSet::new(),
             servers: 0,
             answered: 0,
@@ -335,8 +341,9 @@ impl Operations {
     }
 
     /// Drops the expectations that only the lost members of a forced cluster could meet. The
-    /// revision may decrease.
+    /// revision may decrease until the new history has begun.
     fn forget_lost(&mut self, remains: Remains) {
+        self.histories.begin(CallId(self.calls));
         for numbers in self.acknowledged.values_mut() {
             numbers.retain(|index, _| *index <= remains.last);
         }
@@ -357,7 +364,7 @@ impl Operations {
         if !world.should_inject(Fault::BackupRestored) {
             return;
         }
-        if let Some(backup) = self.backup.take() {
+        if let Some(mut backup) = self.backup.take() {
             self.restored += 1;
             let last = backup.last;
             world.restore_backup(backup.restore(self.restored));
@@ -368,6 +375,10 @@ impl Operations {
                 let newest = numbers.last_key_value().map(|(_, number)| (Index(0), *number));
                 *numbers = newest.into_iter().collect();
             }
+
+            // The same file may be restored again, unless a newer one takes its place.
+            backup.last = Index(0);
+            self.backup = Some(backup);
         }
     }
 
@@ -473,6 +484,7 @@ impl Operations {
             SentRequest::Put { place, key, number } => {
                 let response = pb::PutResponse::decode(answer.clone()).map_err(garbled)?;
                 self.check_revision(world, member, before, revision_of(response.header))?;
+                self.histories.check(world, id, &response.header.unwrap_or_default())?;
                 if let Some(index) =
                     proposed.and_then(|proposal_id| world.invariants().place_of(proposal_id))
                 {
