@@ -326,6 +326,7 @@ mutants:
 - name: forced_directory_adopts_nothing
   bug: A shard that a forced directory has missed counts as garbage, although it has its majority
   finders: [sharded histories]
+  prints: the shard is adopted
   edits:
   - file: crates/shards/src/adoption.rs
     before: "!header.belongs_to(*group)"

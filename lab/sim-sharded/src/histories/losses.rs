@@ -288,9 +288,11 @@ pub fn forced_directory_adopts_a_shard_that_it_has_missed() -> Result<(), String
     // A saved state of the root group would have the shard too.
     let mut setup = Setup { departure: Departure::Loss, ..Setup::scripted() };
     setup.member.save_after_bytes = 64 << 20;
+    (setup.segment_bytes, setup.log_bytes_max) = (1 << 20, 4 << 20);
     run_with(setup, &|world, _| {
         let client = world.client_of_reported_cluster()?;
         let creator = client.clone();
+        let created_at = world.applied(A, GroupId::ROOT).next();
         world.model.set(1, Existence::Unknown);
         let created = world.complete(OUTSIDE, async move { creator.create(SHARDS[1]).await })?;
         world.expect(created == Ok(true), "the shard is created")?;
@@ -309,6 +311,13 @@ pub fn forced_directory_adopts_a_shard_that_it_has_missed() -> Result<(), String
         // leader.
         [A, E, F].into_iter().for_each(|host| world.end(host, Death::PowerLost));
         world.expect(!world.model.is_excused(1), "the new shard stays judged")?;
+        [A, E, F].into_iter().for_each(|host| world.bring_up(host));
+        world.run_for(SECOND_US)?;
+        let has_missed = |host| {
+            let saved = &world.servers[host].saved;
+            !saved.ranges.contains_key(&range) && world.applied(host, GroupId::ROOT) < created_at
+        };
+        world.expect([A, E, F].into_iter().all(has_missed), "no remaining host knows the shard")?;
         world.recover();
         world.run_until("the hosts are removed", &|world| !world.is_departing)?;
         world.expect(world.directory().ranges.contains_key(&range), "the shard is adopted")
