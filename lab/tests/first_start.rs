@@ -69,7 +69,7 @@ fn kubeadm_grows_a_cluster_and_replaces_a_first_member_that_has_lost_its_disk() 
         cluster.start(0);
         waits_because(&cluster, 0, "this server has lost its data").await;
         assert_serves_nothing(&cluster, 0);
-        assert_says(&said(&ask(&cluster, 0, &["status"])), &["waiting", "member remove"]);
+        assert_says(&said(&ask(&cluster, 0, &["status"])), &["waiting", "member replace"]);
 
         // Nobody dials the server once its member is removed, but it remembers.
         until(async || cluster.client(1).member_remove(lost).await.ok()).await;

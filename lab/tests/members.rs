@@ -241,7 +241,7 @@ fn a_member_with_a_lost_disk_is_rejected_with_the_remedy() {
         let status = cluster.process(2).ended().await;
         let log = cluster.process(2).log()[said..].to_owned();
         assert_eq!(status.code(), Some(1), "{log}");
-        let advice = format!("jangada member remove {id:x}");
+        let advice = format!("jangada member replace {id:x}");
         assert!(log.contains("lost its data directory") && log.contains(&advice), "{log}");
         until(async || cluster.client(0).member_remove(id).await.ok()).await;
         cluster.join(2, 0, false).await;
@@ -886,7 +886,7 @@ fn status_fails_for_members_that_were_forced_one_after_the_other() {
         status.args(["status", "--timeout=60s", "--endpoints", &cluster.endpoints()]);
         let output = status.output().expect("it runs");
         assert!(
-            String::from_utf8_lossy(&output.stderr).contains("separate clusters"),
+            String::from_utf8_lossy(&output.stderr).contains("different clusters"),
             "{output:?}"
         );
     });

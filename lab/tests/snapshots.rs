@@ -278,7 +278,7 @@ fn the_store_of_a_member_is_not_taken_for_a_snapshot() {
         let told = restore.output().expect("the program starts").stderr;
         let told = String::from_utf8_lossy(&told);
         assert!(told.contains("member/snap/db is no backup"), "{told}");
-        assert!(told.contains("--force-new-cluster"), "{told}");
+        assert!(told.contains("jangada recover"), "{told}");
     });
 }
 

@@ -1,4 +1,4 @@
-//! `jangada undelete`. `lab/suites/kubernetes` tries it with a real API server.
+//! `jangada undelete`. `lab/suites/kubernetes/undelete` tries it with a real API server.
 
 use std::time::Duration;
 

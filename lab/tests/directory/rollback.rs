@@ -62,11 +62,11 @@ async fn outgrow_the_copy(cluster: &Cluster, member: usize) {
     .await;
 }
 
-/// A member whose log is purged early, and the revision of its only key.
-async fn sole_member() -> (Cluster, i64) {
+/// A member whose log is purged early, with one key.
+async fn sole_member() -> Cluster {
     let cluster = Plan::new(Program::Jangada, 1).flag("snapshot-catchup-bytes", 1).start().await;
-    let revision = put(&cluster, 0, "key", &large("copied")).await;
-    (cluster, revision)
+    put(&cluster, 0, "key", &large("copied")).await;
+    cluster
 }
 
 /// Starts the member, and returns what it says until it serves or ends.
@@ -85,7 +85,7 @@ async fn start(cluster: &mut Cluster, member: usize) -> String {
 fn a_sole_member_serves_the_copy_and_sets_the_newer_files_aside() {
     for (is_running, is_outgrown) in [(false, false), (false, true), (true, false), (true, true)] {
         run(LIMIT, async {
-            let (mut cluster, revision) = sole_member().await;
+            let mut cluster = sole_member().await;
             let data = cluster.members[0].data.clone();
             if !is_running {
                 cluster.terminate(0).await;
@@ -96,7 +96,7 @@ fn a_sole_member_serves_the_copy_and_sets_the_newer_files_aside() {
             }
             // The second rollback sets files of the same names aside.
             for aside in ["member/wal/set-aside-1", "member/wal/set-aside-2"] {
-                put(&cluster, 0, "later", &large("later")).await;
+                let lost = put(&cluster, 0, "later", &large("later")).await;
                 match is_outgrown {
                     true => outgrow_the_copy(&cluster, 0).await,
                     false => restart(&mut cluster, 0).await,
@@ -116,7 +116,7 @@ fn a_sole_member_serves_the_copy_and_sets_the_newer_files_aside() {
                 assert!(newer.values().all(|sum| kept.values().any(|kept| kept == sum)));
                 assert!(value(&cluster, 0, "key").await == Some(large("copied")));
                 assert!(value(&cluster, 0, "later").await.is_none());
-                assert_eq!(put(&cluster, 0, "next", "kept").await, revision + 1);
+                assert!(put(&cluster, 0, "next", "kept").await > lost, "a revision is used twice");
                 cluster.kill(0).await;
                 assert!(!start(&mut cluster, 0).await.contains(ROLLED_BACK));
                 assert_eq!(value(&cluster, 0, "next").await.as_deref(), Some("kept"));
@@ -129,7 +129,7 @@ fn a_sole_member_serves_the_copy_and_sets_the_newer_files_aside() {
 #[test]
 fn a_copy_that_replaces_every_segment_is_served_with_a_warning() {
     run(LIMIT, async {
-        let (mut cluster, _) = sole_member().await;
+        let mut cluster = sole_member().await;
         let backup = back_up(&cluster, 0);
         put(&cluster, 0, "later", "").await;
         cluster.terminate(0).await;
@@ -144,7 +144,7 @@ fn a_copy_that_replaces_every_segment_is_served_with_a_warning() {
 #[test]
 fn a_newer_copy_over_an_older_one_loses_no_write() {
     run(LIMIT, async {
-        let (mut cluster, _) = sole_member().await;
+        let mut cluster = sole_member().await;
         let moved = back_up(&cluster, 0);
         restart(&mut cluster, 0).await;
         put(&cluster, 0, "later", "kept").await;
@@ -178,7 +178,7 @@ fn a_segment_that_has_lost_its_end_is_corruption_and_no_rollback() {
 #[test]
 fn a_partial_copy_is_refused_with_a_command_that_works() {
     run(LIMIT, async {
-        let (mut cluster, _) = sole_member().await;
+        let mut cluster = sole_member().await;
         let (data, backup) = (cluster.members[0].data.clone(), back_up(&cluster, 0));
         restart(&mut cluster, 0).await;
         put(&cluster, 0, "later", "").await;
@@ -199,7 +199,7 @@ fn a_partial_copy_is_refused_with_a_command_that_works() {
 fn a_copy_with_a_corrupt_store_is_rebuilt_from_a_complete_log_and_otherwise_refused() {
     for is_purged in [false, true] {
         run(LIMIT, async {
-            let (mut cluster, _) = sole_member().await;
+            let mut cluster = sole_member().await;
             if is_purged {
                 outgrow_the_copy(&cluster, 0).await;
                 // The next start begins a segment only if the last one has several batches.

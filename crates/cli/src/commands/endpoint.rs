@@ -75,7 +75,7 @@ pub(super) fn of_one_cluster<T>(
     Err(Failure::Failed(format!(
         "the endpoints belong to different clusters ({}); a server that was started without the \
          flags from 'member add' forms a cluster of its own, and so does a member that was \
-         restored from another file, or not at all",
+         forced, or restored from another file, or not at all",
         each.collect::<Vec<_>>().join("; ")
     )))
 }

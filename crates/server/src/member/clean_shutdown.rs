@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use jangada_ops::Startup;
 use jangada_ops::life_cycle::{FileSystem, LocalFiles};
-use jangada_raft::{Index, LogId};
+use jangada_raft::{Index, LogId, Term};
 
 /// The file in the member's folder. It contains the applied index and its term, as text.
 const NAME: &str = "clean-shutdown";
@@ -51,10 +51,11 @@ impl<F: FileSystem> CleanShutdown<F> {
         })
     }
 
-    /// The applied index at the recorded shutdown, if there is a record.
-    pub(super) fn recorded_index(&self) -> Option<Index> {
+    /// The last applied entry at the recorded shutdown, if there is a record.
+    pub(super) fn recorded(&self) -> Option<LogId> {
         let text = self.read().ok()?;
-        text.split_once(' ')?.0.parse().ok().map(Index)
+        let (index, term) = text.trim_end().split_once(' ')?;
+        Some(LogId { index: Index(index.parse().ok()?), term: Term(term.parse().ok()?) })
     }
 
     /// A record that a crash has cut short matches no index, and so counts as none.
@@ -76,8 +77,6 @@ impl<F: FileSystem> CleanShutdown<F> {
 
 #[cfg(test)]
 mod tests {
-    use jangada_raft::Term;
-
     use super::*;
 
     fn at(index: u64) -> LogId {

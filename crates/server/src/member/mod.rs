@@ -230,7 +230,7 @@ fn run_member(process: &Process, phase: &Phase) -> Result<(), RunError> {
     let check = || forced::check(&config, &disk, &store, applied_state.as_deref());
     let force_check = config.force_new_cluster.then(check).transpose()?;
     let mut node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
-    node.known_applied = clean_shutdown.recorded_index().unwrap_or_default();
+    node.known_applied = clean_shutdown.recorded().unwrap_or_default().index;
     node.witnesses = witnesses;
     node.force_check = force_check;
     node.visits = joins.then(|| joiner.visits());
@@ -246,7 +246,7 @@ fn run_member(process: &Process, phase: &Phase) -> Result<(), RunError> {
     forced.record(&opened.record())?;
     layout::guard_log(&config);
     tracing::info!(found = opened.recovered(), "opened the log");
-    rollback::warn_if_behind(&clean_shutdown, opened.handle().status().last);
+    rollback::warn_if_behind(&clean_shutdown, &opened.handle().status());
     let applied = opened.handle().status().applied_state.applied;
     let startup = clean_shutdown.startup(applied, has_log)?;
     warn_of_crash(startup);

@@ -17,7 +17,7 @@ use jangada::driver::AppliedState;
 use jangada::identity::Boots;
 use jangada_kv::{EngineError, Options, VALUES_DIRECTORY};
 use jangada_ops::life_cycle::FileSystem;
-use jangada_raft::{Configuration, Index};
+use jangada_raft::{Configuration, Index, LogId};
 use jangada_wal::{FileDisk, LastApplied, LogSummary, OpenError, Overlay};
 
 use super::{CleanShutdown, RunError, machine, open_record};
@@ -74,13 +74,16 @@ pub(super) fn resolve(
 
 /// Reports a copy that has replaced every segment, because the log had begun none since. Only the
 /// record of a later clean shutdown, which the copy of a running member lacks, shows it.
-pub(super) fn warn_if_behind(clean_shutdown: &CleanShutdown, last: Index) {
-    if let Some(at_shutdown) = clean_shutdown.recorded_index().filter(|index| *index > last) {
+pub(super) fn warn_if_behind(clean_shutdown: &CleanShutdown, status: &jangada::raw::Status) {
+    // A sole member has just begun a new history, whose first entry may have the recorded index.
+    let last = LogId { index: status.last, term: status.last_term };
+    let is_lost = |recorded: &LogId| recorded.index >= last.index && *recorded != last;
+    if let Some(recorded) = clean_shutdown.recorded().filter(is_lost) {
         tracing::warn!(
-            %last,
-            %at_shutdown,
+            last = %last.index,
+            at_shutdown = %recorded.index,
             "the log ends before the entry at which this member last stopped: an older copy of the \
-             data directory was copied over it, or the log is corrupt"
+             data directory was copied over it, or the log has lost entries"
         );
     }
 }

@@ -96,8 +96,9 @@ pub(super) fn check_restore(
     start: &Start,
     store: &ReadHandle,
 ) -> Result<(), ConfigError> {
-    // Only a restored store has keys after one entry.
-    if store.durable_index() != 1 || store.read().revision() <= 1 {
+    // Only a restored store has keys or a compaction after one entry.
+    let is_new = store.read().revision() <= 1 && store.read().compact_revision() < 1;
+    if store.durable_index() != 1 || is_new {
         return Ok(());
     }
     let incarnation = |path: &Path| {

@@ -225,7 +225,13 @@ pub fn keys_without_a_replica_are_reported_as_lost() -> Result<(), String> {
     run(&|world, old| {
         let new = world.split(old)?;
         world.perform(A, |groups| groups.set_hosts(new, &[B, C]))?;
-        world.recover_without(&[B, C]);
+        let client = world.client_of_reported_cluster()?;
+        world.lose(&[B, C]);
+        let health = world.complete(OUTSIDE, async move { client.health().await })?;
+        let is_told = |problem: &String| problem.contains("has no replica on any host");
+        let is_told = health.is_ok_and(|health| health.problems.iter().any(is_told));
+        world.expect(is_told, "the health shows a range without replicas")?;
+        world.recover();
         world.run_until("the loss is reported", &|world| {
             world.journal.count_of("shards that lost keys") == 1
         })
