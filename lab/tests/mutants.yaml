@@ -16,7 +16,7 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults bulk-loaded=0.002
   prints: a bulk load waits instead of being refused
   edits:
-  - file: crates/jangada/src/member/proposals.rs
+  - file: crates/jangada/src/member/clients/proposals.rs
     before: refused.extend(self.hold(submission));
     after: refused.push(submission);
 
@@ -97,7 +97,7 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults disk-rolled-back=0.005
   prints: invariant 12
   edits:
-  - file: crates/jangada/src/member/recovery.rs
+  - file: crates/jangada/src/member/peers/recovery.rs
     before: self.raft.durable_index() < heartbeat.commit
     after: "false"
 
@@ -124,7 +124,7 @@ mutants:
   find: "cargo test --workspace --test node a_rejected_member_shows"
   prints: the mark is not durable yet
   edits:
-  - file: crates/jangada/src/member/recovery.rs
+  - file: crates/jangada/src/member/peers/recovery.rs
     before: self.rolled_back(reporter);
     after: self.rolled_back(reporter); self.advertise_boot_count();
 
@@ -495,7 +495,7 @@ mutants:
   find: jangada sim --seed 0 --world sharded --faults suspended=0.01,cluster-killed=0.01
   prints: the cluster time is that of a majority of right clocks
   edits:
-  - file: crates/jangada/src/member/time.rs
+  - file: crates/jangada/src/member/time/cluster_time.rs
     before: self.paced_at(now).max(self.vouched_at(now).unwrap_or(0))
     after: self.paced_at(now).max(self.vouched_at(now).filter(|_| self.latest_ms == 0).unwrap_or(0))
 
@@ -504,7 +504,7 @@ mutants:
   find: jangada sim --seed 0 --world tally --members 3
   prints: a minority of wrong clocks does not move the cluster time
   edits:
-  - file: crates/jangada/src/member/time.rs
+  - file: crates/jangada/src/member/time/cluster_time.rs
     before: "            time_ms => time_ms,"
     after: "            time_ms => time_ms.max(now.wall_ms),"
 
@@ -513,7 +513,7 @@ mutants:
   find: jangada sim --seed 621711241708 --seeds 1 --world zookeeper
   prints: a dead client's session ends on time
   edits:
-  - file: crates/jangada/src/member/time.rs
+  - file: crates/jangada/src/member/time/cluster_time.rs
     before: clocks.is_complete || self.was_awake_during_leap(&clocks)
     after: clocks.is_complete
 
@@ -522,7 +522,7 @@ mutants:
   find: jangada sim --seed 0 --seeds 1000 --world store --members 3
   prints: leases never end early
   edits:
-  - file: crates/jangada/src/member/availability.rs
+  - file: crates/jangada/src/member/leadership/availability.rs
     before: "        if takes_renewals {"
     after: "        *lease_time_us += gap_us;\n        if takes_renewals && gap_us == 0 {"
 
@@ -531,9 +531,9 @@ mutants:
   find: jangada sim --seed 40 --seeds 1000 --world tally --members 3 --faults class-cut
   prints: a member that is cut off reports that it cannot serve
   edits:
-  - file: crates/jangada/src/member/availability.rs
-    before: self.peer_contact_us(leader).min(self.connections.leader_contact_us)
-    after: self.peer_contact_us(leader).max(self.connections.leader_contact_us)
+  - file: crates/jangada/src/member/leadership/availability.rs
+    before: ping_contact_us.min(self.connections.leader_contact_us)
+    after: ping_contact_us.max(self.connections.leader_contact_us)
 
 - name: event_renews_a_session
   bug: A watch that fires counts as a sign of life, so a dead client keeps its lock longer
@@ -795,7 +795,7 @@ mutants:
   find: jangada sim --seed 0 --seeds 1000 --world first-start
   prints: a cluster has one history
   edits:
-  - file: crates/jangada/src/member/first_start.rs
+  - file: crates/jangada/src/member/leadership/first_start.rs
     before: "!awaited.iter().all(|voter| grants.contains_key(voter))"
     after: awaited.is_empty()
 
@@ -804,7 +804,7 @@ mutants:
   find: jangada sim --seed 0 --seeds 1000 --world first-start
   prints: a cluster has one history
   edits:
-  - file: crates/jangada/src/member/first_start.rs
+  - file: crates/jangada/src/member/leadership/first_start.rs
     before: self.now.monotonic_us < first_start.listens_until_us
     after: "false"
 
@@ -822,7 +822,7 @@ mutants:
   find: jangada sim --seed 0 --seeds 1000 --world first-start
   prints: a claimed server stops
   edits:
-  - file: crates/jangada/src/member/first_start.rs
+  - file: crates/jangada/src/member/leadership/first_start.rs
     before: "!is_waiting && claim.has_met && claim.is_proven"
     after: "false"
 
@@ -849,7 +849,7 @@ mutants:
   find: cargo test-lab --package jangada-sim-joining an_image_of_a_running_member
   prints: a cluster has one history
   edits:
-  - file: crates/jangada/src/member/running_count.rs
+  - file: crates/jangada/src/member/peers/running_count.rs
     before: "!self.pings.results.take_has_written()"
     after: "true"
 

@@ -55,7 +55,7 @@ pub use crate::machine::versions::{
     COMMAND_VERSION_MAX, DATED_HISTORIES_LEVEL, FEATURE_LEVEL, Versions,
 };
 pub use crate::machine::{ApplyResult, BatchEnd, Placement, StateMachine};
-pub use crate::member::metadata::Quarantine;
+pub use crate::member::log::metadata::Quarantine;
 pub use crate::member::{
     ChangeError, Consent, FirstStartWait, LeaderCall, LeaderCallError, LeaderCaller, Options,
     SpaceReport, Stage, StageObserver, StartError, StartupWarning, Status, StopReason, Witnesses,

@@ -6,7 +6,7 @@ mutants:
   bug: The node sends a message before the write that it has to wait for
   seen: classic
   edits:
-  - file: crates/jangada/src/member/log.rs
+  - file: crates/jangada/src/member/log/writer.rs
     before: if after <= self.durable {
     after: if true {
 
@@ -16,7 +16,7 @@ mutants:
   finders: [tally world with late messages]
   slow: true
   edits:
-  - file: crates/jangada/src/member/reads.rs
+  - file: crates/jangada/src/member/clients/reads.rs
     before: sent.number == number
     after: sent.number == number || true
 
@@ -25,7 +25,7 @@ mutants:
   find: cargo test --workspace --test node a_read_index_serves
   prints: a_read_index_serves_earlier_requests_but_no_later_one
   edits:
-  - file: crates/jangada/src/member/reads.rs
+  - file: crates/jangada/src/member/clients/reads.rs
     before: 0..=answered
     after: 0..=answered.max(self.requests.sent.len() - 1)
 
@@ -33,7 +33,7 @@ mutants:
   bug: A forwarded command is sent again after the connection to the leader broke
   seen: etcd clients
   edits:
-  - file: crates/jangada/src/member/proposals.rs
+  - file: crates/jangada/src/member/clients/proposals.rs
     before: self.leader_calls_lost(peer);
     after: |
       self.leader_calls_lost(peer);
@@ -57,14 +57,14 @@ mutants:
   bug: A read runs before its index is applied
   seen: thesis §6.4
   edits:
-  - file: crates/jangada/src/member/reads.rs
+  - file: crates/jangada/src/member/clients/reads.rs
     before: "*index <= applied"
     after: "*index <= applied || true"
 
 - name: another_life_of_the_member_is_answered
   bug: Results are matched by a command's number alone, across restarts of the member
   edits:
-  - file: crates/jangada/src/member/applying.rs
+  - file: crates/jangada/src/member/apply/mod.rs
     before: proposal_id.boot_id == boot_id
     after: proposal_id.boot_id >> 32 == boot_id >> 32
 
@@ -72,7 +72,7 @@ mutants:
   bug: A client never learns that its command is in doubt after the leader was lost
   seen: etcd clients
   edits:
-  - file: crates/jangada/src/member/proposals.rs
+  - file: crates/jangada/src/member/clients/proposals.rs
     before: in_doubt > 0
     after: "false"
 
@@ -80,15 +80,15 @@ mutants:
   bug: The time stamped on entries follows a clock that goes back
   seen: LogCabin ClusterClock
   edits:
-  - file: crates/jangada/src/member/time.rs
-    before: self.time.stamp(self.now)
-    after: self.now.wall_ms
+  - file: crates/jangada/src/member/time/cluster_time.rs
+    before: self.stamp(voters.now)
+    after: voters.now.wall_ms
 
 - name: merged_writes_keep_the_last_cut
   bug: Writes merged into one sync keep the later of two truncations
   seen: group commit
   edits:
-  - file: crates/jangada/src/member/log.rs
+  - file: crates/jangada/src/member/log/writer.rs
     before: Some(before.min(after))
     after: Some(after)
 
@@ -96,7 +96,7 @@ mutants:
   bug: A leader reads back entries that its log does not hold yet
   seen: own, seed 0
   edits:
-  - file: crates/jangada/src/member/sending.rs
+  - file: crates/jangada/src/member/log/replication.rs
     before: credit.range.last.min(self.log.entry_cache.before().index)
     after: credit.range.last
 
@@ -105,7 +105,7 @@ mutants:
   seen: "etcd #10219 in kind"
   finders: [member histories, store world]
   edits:
-  - file: crates/jangada/src/member/own_log.rs
+  - file: crates/jangada/src/member/log/mod.rs
     before: let index = self.machine_durable();
     after: let index = self.settled();
 
@@ -118,7 +118,7 @@ mutants:
     after: |
       if matches!(stage, Stage::Streamed(_)) { return self.finished(); }
       stage.inner().finish(last.index, record_bytes);
-  - file: crates/jangada/src/member/applier.rs
+  - file: crates/jangada/src/member/apply/applier.rs
     before: if self.machine.snapshots() == SnapshotSupport::Streamed {
     after: if false {
 
@@ -144,7 +144,7 @@ mutants:
   seen: "etcd #20418 in kind"
   finders: [member histories]
   edits:
-  - file: crates/jangada/src/member/reads.rs
+  - file: crates/jangada/src/member/clients/reads.rs
     before: "request_last: mix(boot_id, 0)"
     after: "request_last: 0"
 
@@ -153,7 +153,7 @@ mutants:
   seen: "LogCabin #160"
   finders: [member histories]
   edits:
-  - file: crates/jangada/src/member/sending.rs
+  - file: crates/jangada/src/member/log/replication.rs
     before: entries.first().is_none_or(|entry| entry.log_id().index != first)
     after: "false"
 
@@ -162,7 +162,7 @@ mutants:
   seen: etcd clients
   finders: [member histories]
   edits:
-  - file: crates/jangada/src/member/admin.rs
+  - file: crates/jangada/src/member/clients/admin.rs
     before: let at = self.now.monotonic_us + self.options.election_timeout_us;
     after: |
       let at = self.now.monotonic_us + self.options.election_timeout_us;
@@ -175,7 +175,7 @@ mutants:
   bug: A membership change is answered when the leader has made it, and again when it is applied here
   finders: [member histories]
   edits:
-  - file: crates/jangada/src/member/admin.rs
+  - file: crates/jangada/src/member/clients/admin.rs
     before: sent.done = Some((index, configuration));
     after: |
       let (request, known) = (sent.request.clone(), configuration.clone());
@@ -186,7 +186,7 @@ mutants:
   bug: A membership change based on an outdated member list is made
   finders: [member histories]
   edits:
-  - file: crates/jangada/src/member/membership.rs
+  - file: crates/jangada/src/member/peers/membership.rs
     before: "!tag.is(self.raft.configuration())"
     after: "false"
 
@@ -195,7 +195,7 @@ mutants:
   seen: LogCabin, thesis §4.2.3
   finders: [member histories]
   edits:
-  - file: crates/jangada/src/member/membership.rs
+  - file: crates/jangada/src/member/peers/membership.rs
     before: peers.removed = gone.copied().collect();
     after: ""
 
@@ -203,7 +203,7 @@ mutants:
   bug: The storage engine stores entries that are durable and not committed
   finders: [member histories]
   edits:
-  - file: crates/jangada/src/member/own_log.rs
+  - file: crates/jangada/src/member/log/mod.rs
     before: self.applier.allow_persisting(self.raft.durable_index().min(self.raft.commit_index()))
     after: self.applier.allow_persisting(self.raft.durable_index())
 
@@ -249,7 +249,7 @@ mutants:
   bug: A batch that a worker is still applying is given to it again
   finders: [tally world]
   edits:
-  - file: crates/jangada/src/member/applying.rs
+  - file: crates/jangada/src/member/apply/mod.rs
     before: if self.applier.is_busy() {
     after: if false {
 
@@ -258,7 +258,7 @@ mutants:
   find: cargo test --workspace --test node a_rolling_restart_never
   prints: the tiebreaker takes over
   edits:
-  - file: crates/jangada/src/member/priority.rs
+  - file: crates/jangada/src/member/leadership/priority.rs
     before: is_free && *priority > 0
     after: is_free && *priority == u32::MAX
 
@@ -267,6 +267,6 @@ mutants:
   find: cargo test --workspace --test node a_forced_member_outlasts
   prints: Stopped(Removed
   edits:
-  - file: crates/jangada/src/member/membership.rs
+  - file: crates/jangada/src/member/peers/membership.rs
     before: "&& newest.is_member(id)"
     after: "&& newest.is_member(id) && false"

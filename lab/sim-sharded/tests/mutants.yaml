@@ -57,7 +57,7 @@ mutants:
   seen: "TiKV PR 3557, #12410, #17602"
   finders: [sharded histories]
   edits:
-  - file: crates/jangada/src/member/split.rs
+  - file: crates/jangada/src/member/hosted/split.rs
     before: self.own_origin().is_some() && state.membership.lists(self.id)
     after: "false"
 
@@ -89,7 +89,7 @@ mutants:
   bug: During an upgrade, a group rises to a version that other hosts do not support
   prints: no group rises above
   edits:
-  - file: crates/jangada/src/member/version.rs
+  - file: crates/jangada/src/member/peers/version.rs
     before: Versions::decode(self.levels.ceiling)
     after: Versions::decode(self.levels.own)
 

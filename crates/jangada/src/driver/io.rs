@@ -10,7 +10,7 @@ use super::Driver;
 use crate::handle::ReadError;
 use crate::machine::StateMachine;
 use crate::machine::saved::jobs::StateJob;
-use crate::member::metadata::Quarantine;
+use crate::member::log::metadata::Quarantine;
 use crate::member::{
     ChangeError, Effect, LeaderCall, LeaderCallError, LogBatch, LogPurge, LogRead, Peers,
     ProposeError, ReadBatch, RecoveryReport, RepairCommand, RequestId, SnapshotWork, StopReason,

@@ -124,7 +124,7 @@ impl<R: Read> OpenBackup<R> {
 
 impl Restart {
     /// The log ID and the cluster version with which a log continues the state `old`. All members
-    /// must get the same, so no clock is read here (`member/restored.rs`).
+    /// must get the same, so no clock is read here (`member/leadership/restored.rs`).
     fn after(self, old: &AppliedState) -> (LogId, Versions) {
         let LogId { index, term } = old.applied;
         let skip = |steps| Index((index.0 / RESTORED_INDEX_STEP + steps) * RESTORED_INDEX_STEP);

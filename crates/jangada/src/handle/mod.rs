@@ -39,7 +39,7 @@ use crate::handle::queries::{MachineQuery, Query, ReadContext, ReadLevel};
 use crate::handle::spans::RequestSpan;
 use crate::machine::StateMachine;
 use crate::machine::applied_state::Membership;
-use crate::member::budgets::{Budgets, QUEUED_BYTES_MAX, Resource, Shares};
+use crate::member::hosted::budgets::{Budgets, QUEUED_BYTES_MAX, Resource, Shares};
 use crate::member::{
     ChangeError, Event, LeaderCall, LeaderCallError, Observer, ProposeError, ReadBatch, RequestId,
     StageObserver, Status, StopReason, TransferError,

@@ -18,7 +18,7 @@ use crate::log::requests::{HostedGroups, LogRequest, LogResponse};
 use crate::machine::StateMachine;
 use crate::machine::saved::jobs::StateJob;
 use crate::machine::versions::Versions;
-use crate::member::metadata::Quarantine;
+use crate::member::log::metadata::Quarantine;
 use crate::member::{
     Event, GroupId, Member, PeerRejection, Peers, Place, RecoveryReport, SnapshotWork,
 };

@@ -24,7 +24,7 @@ use crate::driver::job::Job;
 use crate::driver::serving::ServingIo;
 use crate::log::requests::LogRequest;
 use crate::machine::saved::jobs::StateJob;
-use crate::member::metadata::Quarantine;
+use crate::member::log::metadata::Quarantine;
 use crate::member::{
     Event, GroupId, LogBatch, LogPurge, LogRead, Peers, Place, RecoveryReport, RepairCommand,
     SnapshotWork, generation_of, host_of, member_id,

@@ -26,7 +26,7 @@ use crate::driver::serving::ServingIo;
 use crate::handle::Inbox;
 use crate::log::requests::LogRequest;
 use crate::machine::saved::jobs::StateJob;
-use crate::member::metadata::Quarantine;
+use crate::member::log::metadata::Quarantine;
 use crate::member::{
     Event, LogBatch, LogPurge, LogRead, Now, Peers, Place, RecoveryReport, RepairCommand,
     SnapshotWork, StopReason,

@@ -31,7 +31,7 @@ use crate::log::forced::{Decision, append_without_election, begin_history};
 use crate::log::last_time_ms;
 use crate::machine::applied_state::{AppliedState, MetadataError, members_of};
 use crate::member::is_removed;
-use crate::member::metadata::MemberMetadata;
+use crate::member::log::metadata::MemberMetadata;
 
 /// The advice for a member on which no cluster can be forced.
 const OTHER_WAYS: &str = "continue from another remaining member, or restore a backup";

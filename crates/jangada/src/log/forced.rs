@@ -11,7 +11,7 @@ use jangada_raft::{Configuration, HardState, Index, LogId, NodeId, Term};
 use jangada_wal::{Batch, BatchPriority, Change, Disk, Recovered, Wal, WalError};
 
 use super::last_time_ms;
-use crate::member::metadata::MemberMetadata;
+use crate::member::log::metadata::MemberMetadata;
 
 /// The advice for a member on which its group cannot be forced.
 const OTHER_WAYS: &str = "continue from another remaining member, or restore a backup";

@@ -14,7 +14,7 @@ use jangada_wal::{
     BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, Batch, Change, Disk, Recovered, Wal, WalError,
 };
 
-use crate::member::entry_cache::bytes_of;
+use crate::member::log::entry_cache::bytes_of;
 use crate::member::{LogBatch, LogPurge, LogRead, RepairCommand, RepairResult};
 
 /// A log, for a runtime that drives a [`Member`](crate::driver::Member) itself. A [`Node`](crate::raw::Node)

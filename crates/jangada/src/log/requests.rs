@@ -3,7 +3,7 @@
 use jangada_raft::Term;
 use jangada_wal::{LastApplied, Recovered};
 
-use crate::member::group::Place;
+use crate::member::hosted::group::Place;
 use crate::member::{Event, LogBatch, LogPurge, LogRead, RepairCommand};
 
 /// A request to the log that all members of a host share. Requests take effect in order.

@@ -18,8 +18,8 @@ use jangada_wal::{
 use super::forced::force_hosted;
 use super::requests::{HostedGroups, LogRequest, LogResponse, OpenedLog, Origin};
 use super::{BATCH_ENTRY_BYTES_MAX, Log, append, last_time_ms, read, repair, up_to};
-use crate::member::entry_cache::bytes_of;
-use crate::member::group::{GroupEvent, GroupId, Place};
+use crate::member::hosted::group::{GroupEvent, GroupId, Place};
+use crate::member::log::entry_cache::bytes_of;
 use crate::member::{Event, LogBatch, LogPurge, LogWritten};
 
 /// The most groups in one batch. Even with the largest metadata for each, the batch then stays

@@ -3,7 +3,7 @@ use jangada_raft::{Configuration, HardState, LogId, NodeId, WriteNumber};
 use jangada_wal::{Identity, MemoryDisk, Options, Recovered};
 
 use super::*;
-use crate::member::group::member_id;
+use crate::member::hosted::group::member_id;
 use crate::member::{LogRead, LogReader, RepairCommand};
 
 const EMPTY: Origin = Origin::Empty { term: Term(1), is_recovering: false };

@@ -1,9 +1,9 @@
 //! Measures a member's queues, windows and buffers. Their limits are enforced elsewhere.
 
 use super::Member;
-use super::log::GATED_MESSAGES_MAX;
-use super::proposals::{DEADLINE_STEP_US, UNSETTLED_BYTES_MAX};
-use super::received::DEFERRED_MESSAGES_MAX;
+use super::clients::proposals::{DEADLINE_STEP_US, UNSETTLED_BYTES_MAX};
+use super::log::writer::GATED_MESSAGES_MAX;
+use super::peers::identities::DEFERRED_MESSAGES_MAX;
 use crate::machine::StateMachine;
 
 /// The fill level of a queue, window or buffer.

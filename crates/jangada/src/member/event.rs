@@ -10,8 +10,8 @@ use jangada_net::{ConfigurationTag, LeaderCallRejection, PeerMessage, Proposal};
 use jangada_raft::{Configuration, Index, LogId, MemberChange, NodeId, SoftState, Term};
 use serde::{Deserialize, Serialize};
 
-use super::group::GroupEvent;
-use super::stages::Observer;
+use super::clients::stages::Observer;
+use super::hosted::group::GroupEvent;
 use super::{
     ChangeError, Consent, LeaderCall, LeaderCallError, LeaderCaller, LogBatch, LogPurge, LogRead,
     LogReader, LogWritten, ReadBatch, RecoveryReport, RepairCommand, RepairResult, SnapshotWork,
@@ -20,7 +20,7 @@ use super::{
 use crate::machine::applied_state::Membership;
 use crate::machine::saved::jobs::{StateJob, StateJobResult};
 use crate::machine::versions::Versions;
-use crate::member::metadata::Quarantine;
+use crate::member::log::metadata::Quarantine;
 
 /// An event that the driver passes to a member.
 #[derive(Debug)]

@@ -2,8 +2,24 @@
 //! and transport.
 //!
 //! A driver passes in each [`Event`] and carries out each [`Effect`]. The member reads no clock and
-//! opens no file or socket, so the simulator runs the same code as a server. Each submodule keeps
-//! the state of one concern, and knows when it must run next.
+//! opens no file or socket, so the simulator runs the same code as a server. This file has the order
+//! of a step, and `received` passes each message to the part that it concerns.
+//!
+//! | directory | concern |
+//! |---|---|
+//! | `clients` | proposals, reads and other requests, until they are answered |
+//! | `log` | writing, sending, repairing and purging entries |
+//! | `apply` | the state machine, and the worker that runs it |
+//! | `snapshots` | saving the state, and sending it to peers |
+//! | `hashes` | comparing the members' replies and states |
+//! | `leadership` | elections, transfers and priorities; whether the member can serve |
+//! | `peers` | who the members are: connections, identities, membership, versions |
+//! | `time` | pings, the voters' clocks, and the cluster time |
+//! | `hosted` | all that only a member of a hosted group needs |
+//!
+//! Pings, the cluster time, priorities and comparisons are machines of their own. They have private
+//! state, take what they need as arguments, and return what to do. Only the `mod.rs` of their
+//! directory sees the member.
 //!
 //! Invariants:
 //! 1. An entry enters the log only under the log ID that the consensus module assigned to it.
@@ -13,109 +29,82 @@
 //! 4. A peer's messages count only once this member's own log holds the peer's incarnation ID. For
 //!    a hosted member, the host ensures that through its root member.
 
-mod admin;
-mod applier;
-mod applying;
-mod availability;
-mod batches;
+mod apply;
 mod bounds;
-pub(crate) mod budgets;
-mod connections;
-mod disk;
-pub(crate) mod entry_cache;
+mod clients;
 mod event;
-mod first_start;
-pub(crate) mod group;
 mod hashes;
-mod hosted;
-mod leader_calls;
-mod lending;
-mod log;
-mod log_repair;
-mod membership;
-pub(crate) mod metadata;
+pub(crate) mod hosted;
+mod leadership;
+pub(crate) mod log;
 mod options;
-mod own_log;
-mod pings;
-mod priority;
-mod proposals;
-mod reads;
+mod peers;
 mod received;
-mod recovery;
-mod requests;
-mod restored;
-mod running_count;
-mod sending;
 mod snapshots;
-mod split;
-mod stages;
 mod start;
 mod status;
 mod time;
-mod timers;
-mod transfer;
-mod version;
 
 use jangada_entry::{CONFIGURATION_VERSION, Entry, EntryType, ProposalId, encode_configuration};
 use jangada_net::{AdminRequest, PeerMessage};
-use jangada_raft::{Input, LogId, NodeId, Output, Raft, RoleKind, SoftState, Term, Timer};
+use jangada_raft::{Input, LogId, NodeId, Output, Raft, RoleKind, SoftState, Term};
 
-pub use admin::{ChangeError, TransferError};
+pub use apply::lending::MachineWork;
 pub use bounds::{Bound, Overshoot};
-pub use budgets::Budgets;
+pub use clients::admin::{ChangeError, TransferError};
+pub use clients::leader_calls::{LeaderCall, LeaderCallError, LeaderCaller};
+pub use clients::reads::ReadBatch;
+pub use clients::stages::{Observer, Stage, StageObserver};
 pub use event::{
     Effect, Event, PeerRejection, Peers, ProposeError, RequestId, SpaceReport, StopReason,
 };
-pub use first_start::{Consent, FirstStartWait, Witnesses};
-pub use group::{
+pub use hosted::budgets::Budgets;
+pub use hosted::group::{
     AwaitedSplit, GroupChange, GroupEvent, GroupId, HOST_ID_MAX, Hosting, ParseGroupIdError, Place,
     SPLIT_COMMAND_BYTES_MAX, generation_of, host_of, member_id,
 };
-pub use leader_calls::{LeaderCall, LeaderCallError, LeaderCaller};
-pub use lending::MachineWork;
-pub use log::{LogBatch, LogPurge, LogRead, LogReader, LogWritten};
-pub use log_repair::{RepairCommand, RepairResult};
-pub(crate) use membership::is_removed;
+pub use leadership::first_start::{Consent, FirstStartWait, Witnesses};
+pub use leadership::timers::Now;
+pub use log::repair::{RepairCommand, RepairResult};
+pub use log::requests::{LogBatch, LogPurge, LogRead, LogReader, LogWritten};
 pub use options::Options;
-pub use pings::PingResults;
-pub use reads::ReadBatch;
-pub use recovery::RecoveryReport;
+pub(crate) use peers::membership::is_removed;
+pub use peers::recovery::RecoveryReport;
 pub(crate) use snapshots::BackupSource;
 pub use snapshots::{PeerSnapshots, SnapshotWork, ViewRequest};
-pub use stages::{Observer, Stage, StageObserver};
 pub use start::{MemberStart, StartError};
 pub use status::{StartupWarning, Status};
-pub use timers::Now;
+pub use time::pings::PingResults;
 
 use crate::machine::StateMachine;
-use crate::member::metadata::MemberMetadata;
-use admin::AdminRequests;
-use applying::Applying;
-use availability::Availability;
-use connections::Connections;
-use disk::StallDetector;
-use first_start::FirstStart;
-use hashes::Hashes;
+use apply::Applying;
+use apply::lending::ApplierSlot;
+use clients::admin::AdminRequests;
+use clients::leader_calls::LeaderCalls;
+use clients::proposals::{Proposals, Submission, entry_builder};
+use clients::reads::Reads;
+use clients::stages::Observations;
+use hashes::comparisons::Hashes;
 use hosted::Hosted;
-use leader_calls::LeaderCalls;
-use lending::ApplierSlot;
-use log_repair::LogRepair;
-use membership::{Configured, Members};
-use own_log::OwnLog;
-use pings::Pings;
-use priority::Claims;
-use proposals::{Proposals, Submission, entry_builder};
-use reads::Reads;
-use received::Identities;
-use recovery::Recovery;
-use running_count::RunningCount;
-use sending::Replication;
+use leadership::availability::Availability;
+use leadership::first_start::FirstStart;
+use leadership::priority::Claims;
+use leadership::timers::Timers;
+use leadership::transfer::Transfers;
+use log::OwnLog;
+use log::disk::StallDetector;
+use log::metadata::MemberMetadata;
+use log::repair::LogRepair;
+use log::replication::Replication;
+use peers::connections::Connections;
+use peers::identities::Identities;
+use peers::membership::{Configured, Members};
+use peers::recovery::Recovery;
+use peers::running_count::RunningCount;
+use peers::version::Levels;
 use snapshots::SnapshotTransfers;
-use stages::Observations;
-use time::ClusterTime;
-use timers::Timers;
-use transfer::Transfers;
-use version::Levels;
+use time::cluster_time::ClusterTime;
+use time::pings::Pings;
 
 /// A cluster member as a sans-I/O component. Its driver passes in events and carries out effects.
 pub struct Member<M: StateMachine> {
@@ -254,9 +243,9 @@ impl<M: StateMachine> Member<M> {
     /// monotonic clock.
     #[must_use]
     pub fn next_step_us(&self) -> u64 {
-        let work_us = match &self.hosted {
-            Some(hosted) if hosted.quiet_until_us > 0 => hosted.quiet_until_us,
-            _ => self.next_work_us(),
+        let work_us = match self.hosted.as_ref().and_then(Hosted::quiet_until_us) {
+            Some(until_us) => until_us,
+            None => self.next_work_us(),
         };
         self.timers.next_us().map_or(work_us, |timer_us| timer_us.min(work_us))
     }
@@ -267,13 +256,13 @@ impl<M: StateMachine> Member<M> {
         let may_offer = self.may_offer() && !self.awaits_slot();
         let parts = [
             self.applying.next_us(self.now),
-            self.hashes.next_us(self.compares_hashes(), now_us),
+            self.hashes_next_us(),
             self.snapshots.next_us(may_offer, now_us),
             self.snapshot_request_us(),
             self.disk.next_us(self.log.writer.is_writing(), &self.options),
             self.repair.as_ref().and_then(LogRepair::next_us),
             self.replication.next_us(),
-            self.pings.due_us,
+            self.pings.next_us(),
             self.first_start.as_ref().and_then(FirstStart::next_us),
             self.availability_due_us(),
             self.time.next_us(self.now),
@@ -448,36 +437,6 @@ impl<M: StateMachine> Member<M> {
         self.log.writer.queue_metadata(metadata.encode());
     }
 
-    fn tick_timers(&mut self) {
-        while let Some(timer) = self.timers.due(self.now) {
-            self.timer(timer);
-        }
-    }
-
-    fn timer(&mut self, timer: Timer) {
-        // A member that could not lead does not campaign.
-        let campaigns = matches!(timer, Timer::Election | Timer::FastElectionTimeout);
-        if campaigns {
-            if !self.may_lead() || self.objects_to_first_start() || self.skips_election() {
-                self.timers.restart(Timer::Election, self.now);
-                return;
-            }
-            self.begin_pre_vote_round();
-            self.date_history_if_alone();
-        }
-        if timer == Timer::Heartbeat {
-            self.note_quorum_contact();
-            self.claims.heartbeat(self.raft.commit_index());
-        }
-        self.input(Input::Timer(timer));
-    }
-
-    /// Whether this member could serve as a leader. One that is stalled, quarantined or needs a
-    /// snapshot could neither apply entries nor serve requests.
-    fn may_lead(&self) -> bool {
-        !self.is_stalled() && !self.is_quarantined() && !self.needs_snapshot()
-    }
-
     /// Steps the consensus module, and acts on its outputs.
     fn input(&mut self, input: Input) {
         if self.is_repairing() {
@@ -520,7 +479,7 @@ impl<M: StateMachine> Member<M> {
             }
             Output::TransferAborted(aborted) => {
                 self.transfers.aborted.push(aborted);
-                self.claimed_transfer_aborted();
+                self.claims.transfer_aborted(self.now.monotonic_us);
             }
             Output::Recovered => self.recovered(),
             Output::SendSnapshot { peer, at_least } => self.snapshot_required(peer, at_least),
@@ -554,9 +513,9 @@ impl<M: StateMachine> Member<M> {
         self.replication.forget_all();
         self.availability.leadership_changed();
         if let Some(hosted) = &mut self.hosted {
-            hosted.splits.appended = None;
+            hosted.leadership_changed();
         }
-        self.forget_rounds();
+        self.hashes.leadership_changed();
         for (peer, number) in self.reads.start_over() {
             self.send(peer, PeerMessage::ReadIndexResponse { number, index: None });
         }
@@ -572,10 +531,13 @@ impl<M: StateMachine> Member<M> {
             self.complete_transfer_requests(leader);
         }
         self.stop_sending();
-        self.reset_claims(soft_state.leader);
+
+        let former = self.leader_last.map(|(_, former)| former);
+        let (commit, now_us) = (self.raft.commit_index(), self.now.monotonic_us);
+        self.claims.leadership_changed(soft_state.leader, former, commit, now_us);
         let leader = soft_state.leader.map(|leader| (soft_state.term, leader));
         if leader.is_some() && leader != self.leader_last {
-            if self.leader_last.is_some_and(|(_, former)| former == self.id) {
+            if former == Some(self.id) {
                 self.begin_lingering();
             }
             self.leader_last = leader;

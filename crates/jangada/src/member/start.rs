@@ -6,42 +6,40 @@ use jangada_raft::{
     Configuration, HardState, Index, InitialState, LogId, LogIdRange, NodeId, Raft, RecoveryNonce,
 };
 
-use super::admin::AdminRequests;
-use super::applier::Applier;
-use super::applying::Applying;
-use super::availability::Availability;
-use super::connections::Connections;
-use super::disk::StallDetector;
-use super::group::Hosting;
-use super::hashes::Hashes;
+use super::apply::Applying;
+use super::apply::applier::Applier;
+use super::apply::lending::ApplierSlot;
+use super::clients::admin::AdminRequests;
+use super::clients::leader_calls::LeaderCalls;
+use super::clients::proposals::Proposals;
+use super::clients::reads::Reads;
+use super::clients::stages::Observations;
+use super::hashes::comparisons::Hashes;
 use super::hosted::Hosted;
-use super::leader_calls::LeaderCalls;
-use super::lending::ApplierSlot;
-use super::log_repair::LogRepair;
-use super::membership::{Members, is_removed};
-use super::options::UNLIMITED;
-use super::own_log::OwnLog;
-use super::pings::Pings;
-use super::priority::Claims;
-use super::proposals::Proposals;
-use super::reads::Reads;
-use super::received::Identities;
-use super::recovery::Recovery;
-use super::running_count::RunningCount;
-use super::sending::Replication;
+use super::leadership::availability::Availability;
+use super::leadership::priority::Claims;
+use super::leadership::timers::Timers;
+use super::leadership::transfer::Transfers;
+use super::log::OwnLog;
+use super::log::disk::StallDetector;
+use super::log::repair::LogRepair;
+use super::log::replication::Replication;
+use super::peers::connections::Connections;
+use super::peers::identities::Identities;
+use super::peers::membership::{Members, is_removed};
+use super::peers::recovery::Recovery;
+use super::peers::running_count::RunningCount;
+use super::peers::version::Levels;
 use super::snapshots::{SnapshotSaver, SnapshotTransfers};
-use super::stages::Observations;
-use super::time::ClusterTime;
-use super::timers::Timers;
-use super::transfer::Transfers;
-use super::version::Levels;
+use super::time::cluster_time::ClusterTime;
+use super::time::pings::Pings;
 use super::{Member, Now, Options, StopReason};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::{AppliedState, Membership, MetadataError};
 use crate::machine::saved::SavedState;
 use crate::machine::snapshot::{SnapshotError, SnapshotSupport};
 use crate::machine::versions::{Versions, supports};
-use crate::member::metadata::MemberMetadata;
+use crate::member::log::metadata::MemberMetadata;
 
 /// What a member starts from.
 #[derive(Debug)]
@@ -165,39 +163,6 @@ impl<M: StateMachine> Member<M> {
         Member::with_state(now, start, machine, false)
     }
 
-    /// Starts a member of a hosted group. It ignores [`Options::stall_abort_us`], because the host
-    /// watches the log.
-    ///
-    /// # Errors
-    /// As [`Member::new`], or if the state machine has applied the group's deletion.
-    pub fn hosted(
-        now: Now,
-        start: MemberStart,
-        machine: M,
-        hosting: Hosting,
-    ) -> Result<Member<M>, StartError> {
-        Member::hosted_with_state(now, start, machine, hosting, false)
-    }
-
-    /// As [`Member::hosted`], with `is_loaded` as in [`Member::with_state`].
-    pub(crate) fn hosted_with_state(
-        now: Now,
-        mut start: MemberStart,
-        machine: M,
-        hosting: Hosting,
-        is_loaded: bool,
-    ) -> Result<Member<M>, StartError> {
-        start.options.stall_abort_us = UNLIMITED;
-        let pings = Pings::of_hosted(Arc::clone(&hosting.ping_results));
-        let mut member = Member::start(now, start, machine, is_loaded, Some(Hosted::new(hosting)))?;
-        member.pings = pings;
-        member.timers.is_aligned = true;
-        member.connections.skips_heard_us = true;
-        // No handshake causes a first step, which starts the election timer.
-        member.log.purge_due_us = now.monotonic_us;
-        Ok(member)
-    }
-
     /// As [`Member::new`]. `is_loaded` says that the state machine holds the saved state already,
     /// as it does after a restore. Loading that again would need memory for two copies.
     pub(crate) fn with_state(
@@ -209,7 +174,7 @@ impl<M: StateMachine> Member<M> {
         Member::start(now, start, machine, is_loaded, None)
     }
 
-    fn start(
+    pub(super) fn start(
         now: Now,
         start: MemberStart,
         mut machine: M,
@@ -249,7 +214,7 @@ impl<M: StateMachine> Member<M> {
             hosted,
             raft: Raft::new(raft_start),
             timers,
-            time: ClusterTime::new(start.time_ms.max(applied_state.time_ms), now),
+            time: ClusterTime::new(start.time_ms.max(applied_state.time_ms), now, &options),
             availability: Availability::new(now.monotonic_us),
             leader_last: None,
             leader_changes: 0,
@@ -265,12 +230,12 @@ impl<M: StateMachine> Member<M> {
             observations: Observations::default(),
             leader_calls: LeaderCalls::default(),
             transfers: Transfers::default(),
-            claims: Claims::default(),
+            claims: Claims::new(&options),
             members: Members::new(applied),
             first_start: None,
             identities: Identities::new(metadata.peer_incarnations),
             connections: Connections::default(),
-            pings: Pings::of_root(now),
+            pings: Pings::of_root(start.id, now, &options),
             levels: Levels::new(start.level, &options),
             disk: StallDetector::new(now.monotonic_us),
             hashes: Hashes::default(),

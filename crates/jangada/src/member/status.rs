@@ -6,12 +6,12 @@ use std::sync::Arc;
 use jangada_net::handshake::Claim;
 use jangada_raft::{Configuration, Index, LogId, NodeId, SoftState, Term};
 
-use super::time::is_stray;
+use super::time::clocks::is_stray;
 use super::{FirstStartWait, Member, PeerSnapshots};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
 use crate::machine::snapshot::SnapshotSupport;
-use crate::member::metadata::Quarantine;
+use crate::member::log::metadata::Quarantine;
 
 /// A problem that does not prevent the start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -174,7 +174,7 @@ impl<M: StateMachine> Member<M> {
             can_serve: self.availability.can_serve,
             lease_time_us: self.availability.lease_time_us,
             time_ms: self.time.estimate_ms(self.now),
-            clock_offset_ms: self.time.offset_ms,
+            clock_offset_ms: self.time.offset_ms(),
             last: self.raft.last_index(),
             last_term: self.raft.last_log_id().term,
             durable_term: self.raft.term_at(self.raft.durable_index()).unwrap_or_default(),

@@ -34,7 +34,7 @@ use crate::identity::peers::Directory;
 use crate::log::requests::LogRequest;
 use crate::machine::StateMachine;
 use crate::machine::saved::jobs::StateJob;
-use crate::member::metadata::Quarantine;
+use crate::member::log::metadata::Quarantine;
 use crate::member::{GroupId, Peers, RecoveryReport, SnapshotWork, StopReason};
 use crate::runtime::clock::Clock;
 use crate::runtime::pool::Pool;

@@ -24,7 +24,7 @@ use super::open_log::OpenLog;
 use crate::host::{HostEvent, Mailbox};
 use crate::identity::config::SyncObserver;
 use crate::log::requests::{LogRequest, LogResponse, Origin};
-use crate::member::entry_cache::bytes_of;
+use crate::member::log::entry_cache::bytes_of;
 use crate::member::{Event, GroupId, RepairResult};
 
 /// How often the log checks whether a full disk has space again.

@@ -35,7 +35,7 @@ use crate::machine::applied_state::{AppliedState, PeerIncarnations, members_of};
 use crate::machine::saved::SavedState;
 use crate::machine::versions::Versions;
 use crate::machine::{Placement, StateMachine};
-use crate::member::metadata::MemberMetadata;
+use crate::member::log::metadata::MemberMetadata;
 use crate::member::{Member, MemberStart, Options, StartError, StopReason};
 use crate::runtime::clock::Clock;
 use crate::runtime::pool::Pool;

@@ -22,8 +22,8 @@ use jangada_net::SnapshotMessage;
 use jangada_raft::{Index, NodeId};
 
 use super::Member;
-use super::budgets::Resource;
 use crate::machine::StateMachine;
+use crate::member::hosted::budgets::Resource;
 
 pub use counts::PeerSnapshots;
 use receiver::{Kept, LastResponse, SnapshotReceiver};
@@ -203,7 +203,7 @@ impl<M: StateMachine> Member<M> {
 
     /// Takes a slot of the host for a transfer. The root member needs none.
     fn take_slot(&mut self, resource: Resource) -> bool {
-        self.hosted.as_mut().is_none_or(|hosted| hosted.shares.take_slot(resource))
+        self.hosted.as_mut().is_none_or(|hosted| hosted.take_slot(resource))
     }
 
     pub(super) fn snapshot_worked(&mut self, SnapshotWork { peer, transfer, task }: SnapshotWork) {

@@ -20,8 +20,6 @@ use bytes::Bytes;
 use jangada_net::{PeerMessage, SnapshotChunk, SnapshotMessage, SnapshotMeta, SnapshotRefusal};
 use jangada_raft::{Index, Input, LogId, NodeId, RoleKind, Term, Timer};
 
-use super::super::budgets::Resource;
-use super::super::{Effect, Member};
 use super::work::{SnapshotWork, StageCommand, Task};
 use super::{
     BACKOFF_MAX_US, BACKOFF_MIN_US, KEEPALIVE_INTERVAL_US, QUEUED_CHUNKS_MAX, RETRY_US,
@@ -33,6 +31,8 @@ use crate::machine::saved::jobs::StateJob;
 use crate::machine::saved::transfer::StateStage;
 use crate::machine::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport};
 use crate::machine::versions::supports;
+use crate::member::hosted::budgets::Resource;
+use crate::member::{Effect, Member};
 
 /// Where received chunks are collected.
 pub(super) enum Stage {

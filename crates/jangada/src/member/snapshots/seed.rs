@@ -13,10 +13,10 @@ use bytes::Bytes;
 use jangada_net::{PeerMessage, SnapshotChunk, SnapshotMessage};
 use jangada_raft::Index;
 
-use super::super::Member;
 use super::KEEPALIVE_INTERVAL_US;
 use super::sender::{RequestedBy, SnapshotSender};
 use crate::machine::StateMachine;
+use crate::member::Member;
 
 /// The first pause before an offer is repeated, which then doubles. The new member is being opened
 /// when the first offer arrives, and that takes a few syncs.

@@ -13,8 +13,6 @@ use bytes::Bytes;
 use jangada_net::{PeerMessage, SnapshotChunk, SnapshotMessage, SnapshotMeta, SnapshotRefusal};
 use jangada_raft::{Index, Input, LogId, NodeId, RoleKind, Term};
 
-use super::super::Member;
-use super::super::budgets::Resource;
 use super::retention::Retention;
 use super::window::Window;
 use super::work::{SnapshotWork, Task};
@@ -24,6 +22,8 @@ use crate::machine::applied_state::{AppliedState, mix};
 use crate::machine::saved::transfer::StateChunks;
 use crate::machine::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport};
 use crate::member::Effect;
+use crate::member::Member;
+use crate::member::hosted::budgets::Resource;
 
 /// Who has asked for a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -246,7 +246,7 @@ impl<M: StateMachine> Member<M> {
     /// Whether a peer needs a snapshot while other members of this host use all slots.
     pub(in crate::member) fn awaits_slot(&self) -> bool {
         let Some(hosted) = &self.hosted else { return false };
-        !self.snapshots.wanted.is_empty() && hosted.shares.available(Resource::Sending) == 0
+        !self.snapshots.wanted.is_empty() && hosted.shares().available(Resource::Sending) == 0
     }
 
     /// When a member that waits for a slot looks again. Each group does so at its own time within
@@ -452,7 +452,7 @@ impl<M: StateMachine> Member<M> {
             if !is_seed {
                 self.snapshots.sending_progress_us = now_us;
                 self.snapshots.next_chunk_us = match &self.hosted {
-                    Some(hosted) => hosted.shares.budgets().charge_chunk(now_us, duration_us),
+                    Some(hosted) => hosted.shares().budgets().charge_chunk(now_us, duration_us),
                     None => now_us + duration_us,
                 };
             }

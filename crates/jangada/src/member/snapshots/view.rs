@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use tokio::sync::oneshot::{Receiver, Sender, channel};
 
-use super::super::Member;
 use crate::machine::StateMachine;
 use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotSupport, SnapshotView};
+use crate::member::Member;
 
 /// What a backup is written from.
 pub(crate) enum BackupSource {

@@ -9,12 +9,12 @@
 
 use jangada_raft::Index;
 
-use super::super::{Effect, Member};
 use super::receiver::Stage;
 use crate::machine::StateMachine;
 use crate::machine::saved::SavedState;
 use crate::machine::saved::jobs::{StateJob, StateJobResult, UnsavedState};
 use crate::machine::snapshot::{SnapshotError, SnapshotSupport};
+use crate::member::{Effect, Member};
 
 /// The pause before a job that has found the disk full is tried again.
 const FULL_RETRY_US: u64 = 1_000_000;
