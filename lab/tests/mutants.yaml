@@ -850,7 +850,7 @@ mutants:
   prints: a cluster has one history
   edits:
   - file: crates/jangada/src/member/peers/running_count.rs
-    before: "!self.pings.results.take_has_written()"
+    before: "!self.pings.results().take_has_written()"
     after: "true"
 
 - name: interrupted_move_is_not_finished

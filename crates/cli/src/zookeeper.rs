@@ -73,6 +73,7 @@ pub(crate) fn run(options: &ZooKeeper) -> Result<(), Failure> {
     }
     config.force_new_cluster = options.force_new_cluster;
     config.ignores_backups = options.ignore_backups;
+    config.trusted_at = options.trust_state;
     config.allows_unauthenticated_backup = options.allow_unauthenticated_backup;
     let location = options.restore_from.as_deref().map(Location::parse).transpose();
     config.restore_from =

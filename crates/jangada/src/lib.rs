@@ -42,7 +42,8 @@
 //!   [`DurableStateMachine`] is for a state in redb, SQLite or other storage.
 //! - [`Node`] runs one member of a networked cluster from a [`Config`], with its log on disk.
 //!   [`LocalCluster`] runs all members in this process.
-//! - A [`Handle`] proposes, reads, writes backups and changes the members.
+//! - A [`Handle`] proposes, reads, [waits](Handle::wait_for), writes backups and changes the
+//!   members.
 //! - [`Groups`] creates, moves and splits further Raft groups on the same nodes, so that data and
 //!   throughput grow with their number.
 //! - [`StateMachine::COMMAND_VERSION`] holds new commands back during a rolling upgrade.
@@ -57,8 +58,9 @@
 //!   applied. A [`Session`] retries safely (thesis §6.3).
 //! - [`Handle::read`] is linearizable. [`Handle::read_at`] offers weaker levels that need no
 //!   quorum.
-//! - Members compare the [`digest`] of every reply. One that differs from the majority stops
-//!   serving until a snapshot has replaced its state.
+//! - Members compare the [`digest`] of every reply, and their states in memory. One that differs
+//!   from the majority stops serving until a snapshot has replaced its state. Without a majority,
+//!   all stop serving until you [name the state that counts](Handle::trust_state).
 //!
 //! # Stability
 //!
@@ -109,6 +111,7 @@ pub use bytes::Bytes;
 pub use handle::ReadError;
 pub use handle::admin::ResponseFuture;
 pub use handle::backup::{BackupError, BackupSummary};
+pub use handle::latency::LatencyMetrics;
 pub use handle::leadership::Leadership;
 pub use handle::members::{ClusterMember, MemberError, MemberRole};
 pub use handle::operation::{NodeFuture, WatchFuture};
@@ -136,6 +139,7 @@ pub use typed::reads::{ReadBarrier, ReadFuture, Readers};
 pub use typed::replica::IntoReplica;
 pub use typed::sessions::{Session, SessionError, SessionFuture, SessionId, SessionLimits};
 pub use typed::status::Status;
+pub use typed::waiters::ChangedKeys;
 
 /// Implements `Debug` without asking it of the application's types.
 macro_rules! debug_by_name {

@@ -48,14 +48,14 @@ pub use crate::identity::record::OwnStateError;
 pub use crate::machine::applied_state::Membership;
 pub use crate::machine::saved::SavedError;
 pub use crate::machine::snapshot::{
-    CHUNK_BYTES_MAX, Chunk, RESUME_BYTES_MAX, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, SnapshotView, StepResult,
+    CHUNK_BYTES_MAX, Chunk, DigestView, RESUME_BYTES_MAX, SnapshotError, SnapshotReader,
+    SnapshotStage, SnapshotSupport, SnapshotView, StateDigest, StepResult,
 };
 pub use crate::machine::versions::{
     COMMAND_VERSION_MAX, DATED_HISTORIES_LEVEL, FEATURE_LEVEL, Versions,
 };
-pub use crate::machine::{ApplyResult, BatchEnd, Placement, StateMachine};
-pub use crate::member::log::metadata::Quarantine;
+pub use crate::machine::{ApplyResult, BatchEnd, NextTimer, Placement, StateMachine, is_timer};
+pub use crate::member::log::metadata::{Divergence, DivergenceCause, Quarantine};
 pub use crate::member::{
     ChangeError, Consent, FirstStartWait, LeaderCall, LeaderCallError, LeaderCaller, Options,
     SpaceReport, Stage, StageObserver, StartError, StartupWarning, Status, StopReason, Witnesses,

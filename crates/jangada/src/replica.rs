@@ -5,7 +5,7 @@
 //! [`SessionCommand`], and each of its replies is a [`SessionReply`].
 
 pub use crate::typed::durable::{Step, WRAPPER_KEY};
-pub use crate::typed::encoding::{decode_value, encode_value};
+pub use crate::typed::encoding::{check_command, decode_command, decode_value, encode_value};
 pub use crate::typed::replica::Replica;
 pub use crate::typed::sessions::{
     SessionCommand, SessionRefusal, SessionReply, SessionTable, SessionTableError,

@@ -133,12 +133,13 @@ fn propose_in_term_succeeds_only_in_that_term_and_is_never_forwarded() {
     let mut harness = Harness::leader();
     let last = harness.member().status().last.0;
     harness.step([in_term(1, 0), in_term(2, 1), in_term(3, 2)]);
-    let refused = |sequence| Observed::Reject(sequence, ProposeError::NoLeader);
-    assert_eq!(harness.observed, [refused(1), refused(3)]);
+    let ended = || Observed::Reject(1, ProposeError::TermEnded);
+    assert_eq!(harness.observed, [ended(), Observed::Reject(3, ProposeError::NoLeader)]);
     assert_eq!(harness.member().status().last.0, last + 1);
     for mut harness in [Harness::follower(), Harness::new()] {
-        harness.step([in_term(1, 1)]);
-        assert_eq!(harness.observed, [refused(1)]);
+        let term = harness.member().status().soft_state.term;
+        harness.step([in_term(1, term.0)]);
+        assert_eq!(harness.observed, [ended()]);
         let forwards = |(_, message): &(_, PeerMessage)| matches!(message, PeerMessage::Forward(_));
         assert!(!harness.sent.iter().any(forwards));
     }

@@ -269,16 +269,6 @@ fn a_leader_answers_a_follower_without_a_round_only_if_its_request_confirms() {
 }
 
 #[test]
-fn a_follower_confirms_nothing_until_all_members_can_decode_that() {
-    let mut harness = Harness::follower();
-    harness.step([Event::Read(ReadBatch(1))]);
-    let is_plain = |sent: &PeerMessage| {
-        matches!(sent, PeerMessage::ReadIndexRequest { confirmation: None, .. })
-    };
-    assert!(harness.sent_to(TWO).any(is_plain), "{:?}", harness.sent);
-}
-
-#[test]
 fn a_restart_replays_the_log_once_the_commit_index_is_known() {
     let entries = |last: u64| -> Vec<Entry> {
         let entry = |index: u64| builder(index, &index.to_le_bytes()).stamp(at(index, 1), 0);

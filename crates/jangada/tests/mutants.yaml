@@ -106,8 +106,12 @@ mutants:
   finders: [member histories, store world]
   edits:
   - file: crates/jangada/src/member/log/mod.rs
-    before: let index = self.machine_durable();
-    after: let index = self.settled();
+    before: |
+      let index = self.machine_durable();
+      if self.log.last_purged.index < index
+    after: |
+      let index = self.settled();
+      if self.log.last_purged.index < index
 
 - name: staged_restore_is_taken_for_finished
   bug: A snapshot that is staged counts as installed

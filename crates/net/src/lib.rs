@@ -21,6 +21,7 @@
 #![cfg(unix)]
 
 mod admin;
+mod comparison;
 pub mod custom;
 pub mod handshake;
 mod host;
@@ -34,6 +35,7 @@ pub mod visit;
 pub mod wire;
 
 pub use admin::*;
+pub use comparison::{Comparison, Ruling, Subject};
 pub use host::{HostMessage, HostState, Route, Trouble};
 pub use join::{
     MemberInfo, MemberList, MemberListError, Presence, fetch_member_list, host_port, presence,

@@ -168,6 +168,8 @@ pub enum PeerMessage {
     /// receiver's transport takes it, and rejects a later start that does not exceed it. Sent from
     /// protocol version 2 on.
     BootCount(u32),
+    /// A step in the comparison of states. Sent from protocol version 2 on.
+    Comparison(crate::Comparison),
     /// A message for the receiving host itself, and not for one of its members.
     Host(HostMessage),
 }
@@ -281,6 +283,7 @@ impl PeerMessage {
             | PeerMessage::Ping { .. }
             | PeerMessage::Pong(_)
             | PeerMessage::BootCount(_)
+            | PeerMessage::Comparison(_)
             | PeerMessage::Host(_) => ConnectionClass::Control,
         }
     }

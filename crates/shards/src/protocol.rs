@@ -2,6 +2,7 @@
 //! add variants and fields.
 
 use std::any::type_name;
+use std::time::Duration;
 
 use bytes::Bytes;
 use jangada::replica::{decode_value, encode_value};
@@ -27,6 +28,9 @@ pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// The bytes of a backup in one message.
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
+
+/// How long a host holds a [`Call::Wait`] at most. The client then learns that it still runs.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A call, and the host that is to carry it out.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -92,6 +96,8 @@ pub(crate) enum Call {
     ReserveRestore(String),
     /// As `ForceRanges`, with all hosts that remain and their addresses for clients.
     ForceRangesWith(Vec<NodeId>, Vec<(NodeId, String)>),
+    /// As `Query`, once the answer no longer has this digest, or after [`WAIT_MAX`].
+    Wait(GroupId, Versioned, u64),
 }
 
 /// An encoded command or query with its version. An older host would drop the fields that it does
@@ -188,15 +194,17 @@ impl Blob {
     /// # Errors
     /// If it has another type.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        decode_value(&self.0).map_err(|error| {
-            // Serde's message may quote the whole value.
-            Error::Encoding(format!(
-                "cannot decode a `{}`: {:.200}; build clients and hosts with the same types",
-                type_name::<T>(),
-                error.to_string()
-            ))
-        })
+        decode_value(&self.0).map_err(|error| undecodable::<T>(&error))
     }
+}
+
+pub(crate) fn undecodable<T>(error: &std::io::Error) -> Error {
+    // Serde's message may quote the whole value.
+    Error::Encoding(format!(
+        "cannot decode a `{}`: {:.200}; build clients and hosts with the same types",
+        type_name::<T>(),
+        error.to_string()
+    ))
 }
 
 impl Serialize for Blob {

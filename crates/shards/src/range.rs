@@ -15,11 +15,13 @@
 
 use std::io::{self, Read};
 use std::path::Path;
+use std::time::SystemTime;
 
+use jangada::raw::DigestView;
 use jangada::replica::{WRAPPER_KEY, decode_value, encode_value};
 use jangada::{
-    CommandBatch, Context, DurableStateMachine, DurableView, GroupId, IntoReplica, Placement,
-    Replicated, SessionLimits, Snapshot, SnapshotView, StateMachine, StorageError,
+    ChangedKeys, CommandBatch, Context, DurableStateMachine, DurableView, GroupId, IntoReplica,
+    Placement, Replicated, SessionLimits, Snapshot, SnapshotView, StateMachine, StorageError,
     replica::Replica,
 };
 use serde::{Deserialize, Serialize};
@@ -92,6 +94,8 @@ pub enum RangeCommand<C> {
     Suspend,
     /// Lets a suspended range serve again in this epoch, and gives up the keys outside this span.
     Resume(Span, u64),
+    /// The command of the application's timer, which needs no key. It is never in the log.
+    Timer(C),
 }
 
 /// The reply to a [`RangeCommand`].
@@ -118,7 +122,11 @@ struct InMemory<S: Replicated> {
     view: fn(&S) -> SnapshotView,
     load: fn(&mut S, &mut dyn Read) -> io::Result<()>,
     checksum: fn(&S, u16) -> Option<u64>,
+    next_timer: fn(&S, u16) -> Timer<S::Command>,
+    digest_view: fn(&S) -> Option<DigestView>,
 }
+
+type Timer<C> = Option<(SystemTime, C)>;
 
 impl<S: Shard> Range<S> {
     /// An empty range in memory, whose commands run where `placement` says.
@@ -126,8 +134,14 @@ impl<S: Shard> Range<S> {
     where
         S: MemoryShard,
     {
-        let methods =
-            InMemory { apply: S::apply, view: S::view, load: S::load, checksum: S::checksum };
+        let methods = InMemory {
+            apply: S::apply,
+            view: S::view,
+            load: S::load,
+            checksum: S::checksum,
+            next_timer: S::next_timer,
+            digest_view: S::state_digest_view,
+        };
         Placed(Range { header: None, machine, in_memory: Some(methods) }, placement)
     }
 
@@ -150,6 +164,12 @@ impl<S: Shard> Range<S> {
 
     pub(crate) fn machine(&self) -> &S {
         &self.machine
+    }
+
+    /// The application's timer as the range's. It waits while the range does not serve.
+    fn timer(&self, timer: Timer<S::Command>) -> Timer<RangeCommand<S::Command>> {
+        let (time, command) = timer.filter(|_| self.header().is_some_and(Header::is_open))?;
+        Some((time, RangeCommand::Timer(command)))
     }
 
     fn methods(&self) -> &InMemory<S> {
@@ -189,6 +209,9 @@ fn apply<S: Shard>(
             if S::Layout::command_key(&command).is_some_and(|key| own.serves(&key)) {
                 return inner(command, &in_epoch(context, own)).map(RangeReply::Applied);
             }
+        }
+        (RangeCommand::Timer(command), Some(own)) => {
+            return inner(command, &in_epoch(context, own)).map(RangeReply::Applied);
         }
         (RangeCommand::Claim(new, first), old) => {
             if old.is_none_or(|old| old.span.intersect(&new.span) == new.span) {
@@ -247,6 +270,9 @@ impl<S: Shard> StateMachine for Range<S> {
     const COMMAND_VERSION: u16 = S::COMMAND_VERSION;
     const SESSION_LIMITS: SessionLimits = S::SESSION_LIMITS;
     const CHECKSUM_INTERVAL: u64 = S::CHECKSUM_INTERVAL;
+    const DROPPED_FIELDS: &'static [&'static str] = S::DROPPED_FIELDS;
+    const COMPARES_STATES: bool = S::COMPARES_STATES;
+    const READ_BACK_BYTES_MAX: u64 = S::READ_BACK_BYTES_MAX;
 
     fn apply(&mut self, command: Self::Command, context: &Context) -> Self::Reply {
         let method = self.methods().apply;
@@ -257,9 +283,9 @@ impl<S: Shard> StateMachine for Range<S> {
 
     fn command_version(command: &Self::Command) -> u16 {
         match command {
-            RangeCommand::Apply(command) | RangeCommand::Claim(_, Some(command)) => {
-                S::command_version(command)
-            }
+            RangeCommand::Apply(command)
+            | RangeCommand::Claim(_, Some(command))
+            | RangeCommand::Timer(command) => S::command_version(command),
             _ => 1,
         }
     }
@@ -270,6 +296,23 @@ impl<S: Shard> StateMachine for Range<S> {
                 S::is_essential(command)
             }
             _ => true,
+        }
+    }
+
+    fn next_timer(&self, command_version: u16) -> Timer<Self::Command> {
+        self.timer((self.methods().next_timer)(&self.machine, command_version))
+    }
+
+    fn changed_keys(command: &Self::Command, keys: &mut ChangedKeys) {
+        let key = match command {
+            RangeCommand::Apply(command) | RangeCommand::Timer(command) => {
+                S::Layout::command_key(command)
+            }
+            _ => None,
+        };
+        match key {
+            Some(key) => keys.add(&key),
+            None => keys.add_all(),
         }
     }
 
@@ -294,6 +337,10 @@ impl<S: Shard> Snapshot for Range<S> {
         (self.methods().load)(&mut self.machine, input)?;
         self.header = header;
         Ok(())
+    }
+
+    fn state_digest_view(&self) -> Option<DigestView> {
+        Some((self.methods().digest_view)(&self.machine)?.including(jangada::digest(&self.header)))
     }
 }
 
@@ -345,6 +392,10 @@ impl<S: Shard + DurableStateMachine> DurableStateMachine for Range<S> {
         DurableStateMachine::load(&mut self.machine, input)?;
         self.header = stored_header(&self.machine)?;
         Ok(())
+    }
+
+    fn next_timer(&self, command_version: u16) -> Result<Timer<Self::Command>, StorageError> {
+        Ok(self.timer(self.machine.next_timer(command_version)?))
     }
 
     fn checksum(&self, command_version: u16) -> Result<Option<u64>, StorageError> {

@@ -72,6 +72,7 @@ impl AccessRole {
             | Call::OpenSession(_)
             | Call::Propose(..)
             | Call::Query(..)
+            | Call::Wait(..)
             | Call::Find(_)
             | Call::List
             | Call::Reserve(_)

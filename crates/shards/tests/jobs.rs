@@ -1,6 +1,6 @@
-//! The guide's job queue: fencing tokens, IDs, and a worker that polls.
+//! The guide's job queue: fencing tokens, IDs, a timer, and a worker that waits.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io::Cursor;
 use std::time::{Duration, SystemTime};
 
@@ -13,17 +13,23 @@ use serde::{Deserialize, Serialize};
 use crate::Failure;
 
 const LEASE: Duration = Duration::from_secs(30);
-const POLL_MIN: Duration = Duration::from_millis(10);
-const POLL_MAX: Duration = Duration::from_secs(1);
 
-/// For each job, the time from which a worker may take it.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Jobs(BTreeMap<CommandId, SystemTime>);
+struct Jobs {
+    /// The jobs that a worker may take.
+    ready: BTreeSet<CommandId>,
+    /// The others, each with the time at which it becomes ready.
+    later: BTreeSet<(SystemTime, CommandId)>,
+}
 
 #[derive(Serialize, Deserialize)]
 enum Command {
-    Put { delay: Duration },
+    Put {
+        delay: Duration,
+    },
     Take,
+    /// The command of the timer.
+    Wake,
 }
 
 impl StateMachine for Jobs {
@@ -31,38 +37,45 @@ impl StateMachine for Jobs {
     type Reply = Option<(CommandId, FencingToken)>;
 
     fn apply(&mut self, command: Command, context: &Context) -> Self::Reply {
-        let Command::Put { delay } = command else {
-            let (id, due) = self.0.iter_mut().find(|(_, due)| **due <= context.time)?;
-            *due = context.time + LEASE;
-            return Some((*id, context.fencing_token()));
-        };
-        self.0.insert(context.command_id(), context.time + delay.min(LEASE));
+        match command {
+            Command::Put { delay } => {
+                self.later.insert((context.time + delay.min(LEASE), context.command_id()));
+            }
+            Command::Wake => {
+                let due = self.later.extract_if(.., |(time, _)| *time <= context.time);
+                self.ready.extend(due.map(|(_, id)| id));
+            }
+            Command::Take => {
+                let id = self.ready.pop_first()?;
+                self.later.insert((context.time + LEASE, id));
+                return Some((id, context.fencing_token()));
+            }
+        }
         None
+    }
+
+    fn next_timer(&self, _: u16) -> Option<(SystemTime, Command)> {
+        self.later.first().map(|(time, _)| (*time, Command::Wake))
     }
 }
 
 impl Shard for Jobs {
     type Layout = SingleRange;
     type Query = ();
-    /// When the next job is due.
-    type Answer = Option<SystemTime>;
+    /// Whether a job is ready.
+    type Answer = bool;
 
-    fn query(&self, (): (), _: &QueryContext) -> Option<SystemTime> {
-        self.0.values().min().copied()
+    fn query(&self, (): (), _: &QueryContext) -> bool {
+        !self.ready.is_empty()
     }
 }
 
 async fn next_job(client: &Client<Jobs>) -> Result<(CommandId, FencingToken), Error> {
-    let mut pause = POLL_MIN;
     loop {
-        let due = client.query("jobs", ()).await?;
-        if due.is_some_and(|due| due <= SystemTime::now())
-            && let Some(job) = client.propose("jobs", Command::Take).await?
-        {
+        client.wait_for("jobs", (), |is_ready| *is_ready).await?;
+        if let Some(job) = client.propose("jobs", Command::Take).await? {
             return Ok(job);
         }
-        tokio::time::sleep(pause).await;
-        pause = POLL_MAX.min(2 * pause);
     }
 }
 
@@ -76,7 +89,7 @@ async fn tokens_rise_and_ids_differ_across_two_restores_of_one_backup() -> Resul
 
     let mut taken = Vec::new();
     for _ in 0..3 {
-        client.propose("jobs", Command::Put { delay: 5 * POLL_MIN }).await?;
+        client.propose("jobs", Command::Put { delay: Duration::from_millis(50) }).await?;
         taken.push(next_job(&client).await?);
         client.delete("jobs").await?;
         client.restore("jobs", Cursor::new(backup.get_ref())).await?;

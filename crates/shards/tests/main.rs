@@ -30,6 +30,32 @@ async fn counters_outlast_splits_and_the_loss_of_a_host() -> Result<(), Failure>
     Ok(())
 }
 
+#[tokio::test]
+async fn a_wait_outlasts_splits_and_the_loss_of_a_host_but_not_of_the_quorum() -> Result<(), Failure>
+{
+    let settings = ShardSettings::for_tests().with_range_bytes_max(1000);
+    let mut cluster = LocalShardCluster::start(3, settings, Counters::default).await?;
+    let client = cluster.client().with_timeout(Duration::from_secs(300));
+    client.create("views").await?;
+    let waiter = client.clone();
+    let waiting =
+        tokio::spawn(async move { waiter.wait_for("views", "z".into(), |count| *count > 1).await });
+    client.propose("views", add("z", 1)).await?;
+    for page in 0..30 {
+        client.propose("views", add(&page.to_string(), 1)).await?;
+    }
+    cluster.until(|health| health.ranges().count() >= 3).await;
+    cluster.stop_host(NodeId(1)).await;
+    client.propose("views", add("z", 2)).await?;
+    assert_eq!(waiting.await?, Ok(3));
+
+    let hasty = client.with_timeout(Duration::from_secs(1));
+    let waiting = hasty.wait_for("views", "z".into(), |_| false);
+    let (ended, ()) = tokio::join!(waiting, cluster.stop_host(NodeId(2)));
+    assert!(matches!(ended, Err(Error::Unavailable(_))), "{ended:?}");
+    Ok(())
+}
+
 fn add(key: &str, amount: u64) -> Command {
     Command::Add(key.to_owned(), amount)
 }

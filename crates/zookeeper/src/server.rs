@@ -434,6 +434,7 @@ fn open(
         None => node.transport = Some(Box::new(NoPeers)),
     }
     node.force_new_cluster = config.force_new_cluster;
+    node.options.trusted_at = config.trusted_at.map(jangada::Index);
     if let Some(backup) = config.backup.as_ref().filter(|_| config.force_new_cluster) {
         let repositories = vec![first_tree::repository(config, &backup.location)?];
         let advice = "move the folder member of dataDir away, and start with --restore-from";

@@ -4,7 +4,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::{EntryType, ProposalId};
 use jangada_net::wire::{self, DecodeError, HEADER_BYTES, NUMBER_MAX};
 use jangada_net::{
-    AdminResponse, ForwardRefusal, HostMessage, HostState, PeerMessage, Proposal, Route, Trouble,
+    AdminResponse, Comparison, ForwardRefusal, HostMessage, HostState, PeerMessage, Proposal,
+    Route, Ruling, Subject, Trouble,
 };
 use jangada_raft::{
     AppendOutcome, AppendRequest, AppendResponse, Confirmation, Heartbeat, HeartbeatResponse,
@@ -89,7 +90,13 @@ fn bounded(message: &PeerMessage) {
         },
         PeerMessage::LeadershipClaim { term, applied, .. } => term.0.max(applied.0) <= NUMBER_MAX,
         PeerMessage::ClaimDeclined { term } => term.0 <= NUMBER_MAX,
-        PeerMessage::HashRequest { index }
+        PeerMessage::Comparison(Comparison::Reminder(_)) => true,
+        PeerMessage::Comparison(
+            Comparison::StateRequest { index, .. }
+            | Comparison::StateResponse { index, .. }
+            | Comparison::Verdict { index, .. },
+        )
+        | PeerMessage::HashRequest { index }
         | PeerMessage::HashResponse { index, .. }
         | PeerMessage::HashDiffers { index, .. } => index.0 <= NUMBER_MAX,
         PeerMessage::ReadIndexRequest { confirmation, .. } => {
@@ -174,7 +181,7 @@ fn seal_proposals(fixed: &mut [u8], payloads: &[u8]) {
 /// A valid message whose type and fields come from the input.
 pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
     let raft = |message| PeerMessage::Raft(message);
-    match input.byte() % 25 {
+    match input.byte() % 26 {
         0 => {
             let (term, last) = (Term(input.small()), log_id(input));
             raft(Message::PreVoteRequest(PreVoteRequest { term, last }))
@@ -251,10 +258,26 @@ pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
         }),
         23 => PeerMessage::Padding,
         24 => PeerMessage::BootCount(input.number() as u32),
+        25 => PeerMessage::Comparison(comparison(input)),
         _ => {
             let (first, last) = (log_id(input), Index(input.small()));
             PeerMessage::EntriesRequest { first, last }
         }
+    }
+}
+
+fn comparison(input: &mut Input<'_>) -> Comparison {
+    let (index, hash, choice) = (Index(input.small()), input.number(), input.byte());
+    let subject = if choice & 8 == 0 { Subject::Replies } else { Subject::State };
+    let verdict = |ruling| Comparison::Verdict { subject, index, ruling };
+    match choice % 8 {
+        0 => Comparison::StateRequest { index, level: input.word() },
+        1 => Comparison::StateResponse { index, digest: Some(hash) },
+        2 => Comparison::StateResponse { index, digest: None },
+        3 => Comparison::Reminder(subject),
+        4 => verdict(Ruling::NoMajority),
+        5 => verdict(Ruling::Majority(hash)),
+        _ => verdict(Ruling::Trusted(hash)),
     }
 }
 

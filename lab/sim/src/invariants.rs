@@ -744,6 +744,11 @@ impl Invariants {
         require(first == command, "state machine safety", || {
             format!("member {member} applied {command:?}, elsewhere it was {first:?}")
         })?;
+
+        // A leader's entry for a timer is no client's proposal, and all of them have this ID.
+        if command.proposal_id == ProposalId::default() {
+            return Ok(());
+        }
         let origin = (command.proposal_id.boot_id, command.proposal_id.sequence);
         let place = *self.origins.entry(origin).or_insert(index);
         require(place == index, "a proposal happens at most once", || {

@@ -90,7 +90,7 @@ pub use application::calls::Calls;
 #[doc(inline)]
 pub use choices::Choices;
 #[doc(inline)]
-pub use clients::proposers::Sent;
+pub use clients::proposers::{ClientView, Sent};
 #[doc(inline)]
 pub use run::seed::Seed;
 #[doc(inline)]

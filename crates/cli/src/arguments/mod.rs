@@ -527,6 +527,10 @@ pub(crate) struct ZooKeeper {
     /// Force the recovery although the backups are newer than this server's log, or cannot be read
     #[arg(long, requires = "force_new_cluster")]
     pub(crate) ignore_backups: bool,
+    /// Where servers have diverged and no majority agrees on a tree: let this server's tree count.
+    /// Give the index from its log, on one server
+    #[arg(long, value_name = "INDEX")]
+    pub(crate) trust_state: Option<u64>,
     /// Stop the ensemble and write its data in ZooKeeper's format, so that ZooKeeper can take over
     /// again
     #[arg(long, conflicts_with_all = ["restore_from", "force_new_cluster"])]

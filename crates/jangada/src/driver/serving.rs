@@ -135,10 +135,15 @@ impl<M: StateMachine> ServingDriver<M> {
         }
     }
 
-    /// Fails all requests. Returns the member if it [needs a flush](Member::needs_flush).
-    pub(crate) fn close(self) -> Option<Member<M>> {
-        (self.stop_reason.is_none() && self.driver.member.needs_flush())
-            .then_some(self.driver.member)
+    /// Fails all requests, and lets the member [close](Member::close).
+    pub(crate) fn close(&mut self, now: Now) {
+        self.fail_requests(None);
+        self.driver.member.close(now);
+    }
+
+    /// Whether the member may be dropped after [`ServingDriver::close`].
+    pub(crate) fn is_closed(&self) -> bool {
+        self.stop_reason.is_some() || self.driver.member.is_closed()
     }
 
     /// Why the member has stopped by itself. Once this is set, the member must not be stepped.

@@ -55,7 +55,7 @@ impl<M: StateMachine> Worker<M> {
 
     /// Lends the state machine to a job, if tasks or queries wait for it. Call after each step.
     pub(crate) fn dispatch(&mut self, member: &mut Member<M>) -> Option<Job> {
-        if member.quarantine().is_some() {
+        if member.refuses_requests() {
             self.queries.drain(..).for_each(|query| query(Err(ReadError::Quarantined)));
         }
         let work = member.lend_machine(self.queries.len())?;
@@ -90,8 +90,8 @@ impl<M: StateMachine> Work for MachineJob<M> {
         let (shared, returned) = (self.shared.clone(), self.returned.clone());
         // The job moves into the closure, so that a panic drops the state machine as it unwinds.
         let result = catch_unwind(AssertUnwindSafe(move || {
-            // A member that is stopping need not wait for the task.
-            if self.run_queries() && self.shared.is_stopping() {
+            // A member that has closed need not wait for the task.
+            if self.run_queries() && matches!(*lock(&self.returned), Returned::Closed) {
                 return None;
             }
             self.work.run();
@@ -105,7 +105,7 @@ impl<M: StateMachine> Work for MachineJob<M> {
         }
         *returned = Returned::Done(result);
         drop(returned);
-        shared.push_unless_stopped(Event::MachineReturned);
+        shared.push(Event::MachineReturned);
     }
 
     fn run_queries(&mut self) -> bool {

@@ -9,6 +9,7 @@
 pub(crate) mod admin;
 pub(crate) mod backup;
 pub(crate) mod clock;
+pub(crate) mod latency;
 pub(crate) mod leader_calls;
 pub(crate) mod leadership;
 pub(crate) mod member_list;
@@ -18,7 +19,9 @@ pub(crate) mod operation;
 pub(crate) mod queries;
 pub(crate) mod readers;
 mod spans;
+pub(crate) mod state;
 
+use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
@@ -33,6 +36,7 @@ use jangada_raft::{Configuration, Index, NodeId, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::handle::admin::PendingRequest;
+use crate::handle::latency::{Latencies, LatencyMetrics};
 use crate::handle::leader_calls::LeaderCallQueue;
 use crate::handle::member_list::KnownKeys;
 use crate::handle::queries::{MachineQuery, Query, ReadContext, ReadLevel};
@@ -62,9 +66,10 @@ pub enum ReadError {
     /// Too many queries are in flight. Retry with backoff.
     #[error("too many queries are in flight; retry with backoff")]
     Busy,
-    /// This member is quarantined: its state differs from the majority's. Ask another member.
+    /// This member's state differs from the majority's, or has
+    /// [diverged](crate::Status::is_diverged). Ask another member.
     #[error(
-        "this member is quarantined because its state differs from that of a majority; ask \
+        "this member is quarantined because its state differs from that of other members; ask \
          another member"
     )]
     Quarantined,
@@ -114,6 +119,8 @@ pub(crate) struct Shared<M: StateMachine> {
     pub(crate) keys: KnownKeys,
     /// Set in the root group of a host with groups.
     pub(crate) removal_check: OnceLock<Box<members::RemovalCheck>>,
+    /// The counters of the runtime that runs the root group, whose type lies above this module.
+    pub(crate) node_metrics: OnceLock<Weak<dyn Any + Send + Sync>>,
     inner: Mutex<Inner<M>>,
 }
 
@@ -130,6 +137,7 @@ struct Inner<M: StateMachine> {
     /// How many events the loop took when it last found any. Several suggest several clients.
     taken: usize,
     proposals: Ring<M::Reply>,
+    latencies: Latencies,
     /// The batch that new linearizable reads join (invariant 2).
     open: Option<Arc<Batch<M>>>,
     /// The batches of reads that the member has not answered.
@@ -240,6 +248,7 @@ impl<M: StateMachine> Handle<M> {
             is_hosted: false,
             taken: 0,
             proposals: Ring { first: 1, slots: VecDeque::new() },
+            latencies: Latencies::default(),
             open: None,
             in_flight: BTreeMap::new(),
             batch_last: 0,
@@ -266,6 +275,7 @@ impl<M: StateMachine> Handle<M> {
             is_backing_up,
             uses_tcp,
             removal_check: OnceLock::new(),
+            node_metrics: OnceLock::new(),
             keys,
             inner,
         };
@@ -310,7 +320,7 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// As [`Handle::propose_buffer`], but never forwarded or delayed: it fails with
-    /// [`ProposeError::NoLeader`] unless this member leads in `term`.
+    /// [`ProposeError::TermEnded`] once this member no longer leads in `term`.
     pub fn propose_in_term(&self, buffer: BytesMut, version: u16, term: Term) -> Proposed<M> {
         self.propose_traced(buffer, version, |builder| Event::ProposeInTerm { builder, term })
     }
@@ -410,6 +420,12 @@ impl<M: StateMachine> Handle<M> {
         read(&lock(&self.shared.inner).status)
     }
 
+    /// How long this member's successful proposals have taken.
+    #[must_use]
+    pub fn proposal_latencies(&self) -> LatencyMetrics {
+        lock(&self.shared.inner).latencies.metrics()
+    }
+
     /// Queues an admin request or a leader call under a new request ID.
     pub(crate) fn submit_request(
         &self,
@@ -473,7 +489,8 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// Ready with what `find` finds in the status, or with `None` once the member has stopped. Only
-    /// a change of membership, role, term or leader wakes the task, or a step of a split.
+    /// some changes wake the task: of membership, role, term or leader, of the saved state, of the
+    /// member's contact or standing, and a step of a split.
     pub(crate) fn poll_status<T>(
         &self,
         place: u64,
@@ -522,6 +539,7 @@ impl<M: StateMachine> Inner<M> {
     fn take_events(&mut self, events: &mut Vec<Event>) -> Inbox {
         self.open = None; // handle invariant 2
         self.taken = self.events.len();
+        self.latencies.taken(self.proposals.first + self.proposals.slots.len() as u64 - 1);
         self.queued_bytes = 0;
         if let Some(shares) = &mut self.shares {
             shares.set(Resource::Queued, 0);
@@ -671,7 +689,7 @@ impl<M: StateMachine> Shared<M> {
     /// Takes all queued events. If there are none, registers the waker.
     pub(crate) fn take(&self, events: &mut Vec<Event>, waker: &Waker) -> Inbox {
         let mut inner = lock(&self.inner);
-        if inner.stopping {
+        if inner.stopping && !inner.stopped {
             return Inbox::Stopping;
         }
         if inner.events.is_empty() {
@@ -685,7 +703,7 @@ impl<M: StateMachine> Shared<M> {
     /// member's handles again until they wake it.
     pub(crate) fn take_and_watch(&self, events: &mut Vec<Event>, waker: &Waker) -> Inbox {
         let mut inner = lock(&self.inner);
-        if inner.stopping {
+        if inner.stopping && !inner.stopped {
             return Inbox::Stopping;
         }
         inner.watch(waker);
@@ -717,9 +735,15 @@ impl<M: StateMachine> Shared<M> {
         if status.applied_state.membership != inner.status.applied_state.membership
             || status.applied_state.group != inner.status.applied_state.group
             || status.soft_state != inner.status.soft_state
+            || status.machine_durable != inner.status.machine_durable
+            || status.has_lost_contact != inner.status.has_lost_contact
+            || status.quarantine != inner.status.quarantine
+            || status.divergence != inner.status.divergence
         {
             wake.extend(inner.watches.values_mut().filter_map(Option::take));
         }
+        let (first, now_us) = (inner.proposals.first, status.now_us);
+        inner.latencies.stepped(first, now_us);
         inner.status = status;
         if answers.is_empty() && wake.is_empty() {
             answers.wakers = wake;
@@ -741,6 +765,8 @@ impl<M: StateMachine> Shared<M> {
                 }
             }
         }
+        let applied = answers.proposals.iter().filter(|(_, answer)| answer.is_ok());
+        inner.latencies.answered(applied.map(|(sequence, _)| *sequence), now_us);
         for (sequence, answer) in answers.proposals.drain(..) {
             inner.proposals.answer(sequence, answer, &mut wake);
         }
@@ -803,7 +829,8 @@ impl<M: StateMachine> Shared<M> {
         inner.shares = None;
         inner.stopping = true;
         inner.open = None;
-        inner.events.clear();
+        // A member that saves its state before it stops still needs its state machine back.
+        inner.events.retain(|event| matches!(event, Event::MachineReturned));
         let end = inner.proposals.first + inner.proposals.slots.len() as u64;
         for sequence in inner.proposals.first..end {
             inner.proposals.answer(sequence, Err(ProposeError::Stopped), &mut wake);

@@ -22,8 +22,8 @@ use crate::handle::{Handle, Inbox, ReadError};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
 use crate::member::{
-    AwaitedSplit, ChangeError, Event, GroupChange, GroupEvent, GroupId, LogBatch, LogWritten,
-    Member, Now, Options, Peers, PingResults, Status, StopReason, TransferError,
+    AwaitedSplit, ChangeError, Event, GroupChange, GroupEvent, GroupId, Now, Options, Peers,
+    PingResults, Status, StopReason, TransferError,
 };
 
 /// The methods that the root member and the hosted members have in common.
@@ -32,8 +32,11 @@ pub(super) trait AnyMember: Send {
     fn raft(&self) -> &Raft;
     fn status(&self) -> Status;
     fn peers(&self) -> Peers;
-    /// Returns the underlying [`Member`], for downcasting.
+    /// Returns the underlying [`Member`](crate::member::Member), for downcasting.
     fn as_any(&self) -> &dyn Any;
+    /// Fails all requests, and begins the member's orderly stop.
+    fn close(&mut self, now: Now);
+    fn is_closed(&self) -> bool;
 }
 
 /// The result of a full step, with all that the host needs to know about the member afterwards.
@@ -60,15 +63,6 @@ pub(super) trait RootMember: AnyMember {
     /// Fills `trusted` with the hosts whose messages are accepted and their incarnation IDs,
     /// ordered by host ID.
     fn list_trusted(&self, trusted: &mut Vec<(NodeId, u64)>);
-    /// Fails all requests. Returns the member if it must still flush its log.
-    fn close(self: Box<Self>) -> Option<Box<dyn FlushingMember>>;
-}
-
-/// A closed root member that still writes to the log, so that its state machine can persist all
-/// that it has applied.
-pub(super) trait FlushingMember: Send {
-    fn needs_flush(&self) -> bool;
-    fn flush_log(&mut self, written: LogWritten) -> Option<LogBatch>;
 }
 
 /// The result of the fast path.
@@ -147,6 +141,14 @@ impl<M: StateMachine> AnyMember for ServingDriver<M> {
     fn as_any(&self) -> &dyn Any {
         self.member()
     }
+
+    fn close(&mut self, now: Now) {
+        ServingDriver::close(self, now);
+    }
+
+    fn is_closed(&self) -> bool {
+        ServingDriver::is_closed(self)
+    }
 }
 
 impl Stepped {
@@ -190,20 +192,6 @@ impl<M: StateMachine> RootMember for ServingDriver<M> {
     fn list_trusted(&self, trusted: &mut Vec<(NodeId, u64)>) {
         trusted.clear();
         trusted.extend(self.member().trusted_peers());
-    }
-
-    fn close(self: Box<Self>) -> Option<Box<dyn FlushingMember>> {
-        Some(Box::new(ServingDriver::close(*self)?))
-    }
-}
-
-impl<M: StateMachine> FlushingMember for Member<M> {
-    fn needs_flush(&self) -> bool {
-        Member::needs_flush(self)
-    }
-
-    fn flush_log(&mut self, written: LogWritten) -> Option<LogBatch> {
-        Member::flush_log(self, written)
     }
 }
 

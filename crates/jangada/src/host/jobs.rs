@@ -29,6 +29,7 @@ use super::mailbox::{Mailbox, Note};
 use super::members::Members;
 use super::table::{AfterClosing, Key, Stage};
 use crate::driver::job::Job;
+use crate::machine::panic_text;
 use crate::machine::saved::jobs::{StateJob, StateJobResult};
 use crate::machine::snapshot::StepResult;
 use crate::member::{Event, GroupId, SnapshotWork};
@@ -157,7 +158,8 @@ impl Members {
     pub(super) fn job_completed(&mut self, completion: Completion, io: &mut dyn HostIo) {
         let Completion { outcome, is_opening, lease } = completion;
         self.jobs.openings_running = self.jobs.openings_running.saturating_sub(is_opening.into());
-        if lease.is_revoked() {
+        let concerns_save = matches!(outcome, Outcome::StateJobDone(_) | Outcome::Failed(_));
+        if lease.is_revoked() || self.closing.is_some() && !concerns_save {
             return self.out.jobs.push(disposal_job(lease.group, outcome, lease));
         }
         let key = self.table.key_of(lease.group).expect("a member with a lease has a slot");
@@ -177,7 +179,10 @@ impl Members {
                 self.push(key, Event::StateJobDone(result));
                 self.run_next_state_job(key);
             }
-            Outcome::Failed(description) => self.fail(key, description),
+            Outcome::Failed(description) => {
+                self.fail(key, description);
+                self.note_if_closed(key);
+            }
             Outcome::Abandoned => unreachable!("only a revoked lease ends a job early"),
         }
     }
@@ -283,7 +288,5 @@ pub(super) fn disposal_job(group: GroupId, left: impl Send + 'static, lease: Arc
 
 /// Turns the payload of a panic into the description that the failed member's status shows.
 pub(super) fn describe_panic(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-    format!("it has panicked: {}", text.unwrap_or("(no message)"))
+    format!("it has panicked: {}", panic_text(panic).unwrap_or("(no message)"))
 }

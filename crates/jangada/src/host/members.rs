@@ -40,9 +40,9 @@ use super::peers::{Link, LogHealth};
 use super::schedule::Schedule;
 use super::shared::SharedHost;
 use super::table::{AfterClosing, Key, Stage, Table};
-use super::upgrades::FIRST_LEVEL;
 use crate::handle::Inbox;
 use crate::log::requests::{LogResponse, Origin};
+use crate::machine::versions::FEATURE_LEVEL_MIN;
 use crate::member::{
     Budgets, Event, GroupId, Now, Options, PingResults, Place, StartError, StopReason,
 };
@@ -118,6 +118,8 @@ pub(super) struct Members {
     deferred: Vec<Deferred>,
     /// Whether the watchers of [`SharedHost`] must be told at the end of the iteration.
     pub(super) should_notify: bool,
+    /// Set once the host closes: the members that have yet to save their states.
+    pub(super) closing: Option<BTreeSet<Key>>,
 }
 
 impl Members {
@@ -164,11 +166,12 @@ impl Members {
             trusted: Vec::new(),
             links: BTreeMap::new(),
             log: LogHealth::new(found.has_lost),
-            agreed_level: FIRST_LEVEL,
+            agreed_level: FEATURE_LEVEL_MIN,
             is_listed: false,
             out: Outbox::new(shared.host_id(), thread, shared.mailbox.clone()),
             deferred: Vec::new(),
             should_notify: false,
+            closing: None,
         };
         let mut parts: Vec<Members> = (0..event_threads).map(part).collect();
         root.list_trusted(&mut parts[0].trusted);
@@ -194,6 +197,9 @@ impl Members {
         if self.has_work() {
             return 0;
         }
+        if self.closing.is_some() {
+            return self.schedule.next_us();
+        }
         self.tick_us.min(self.schedule.next_us()).min(self.jobs.next_us())
     }
 
@@ -212,6 +218,7 @@ impl Members {
                 }
             }
             Note::Completed(completion) => self.job_completed(*completion, io),
+            _ if self.closing.is_some() => {}
             Note::Closed(group) => self.closed(group),
             Note::Goal(goal) => self.goal_arrived(goal),
             Note::Arrived(envelope) => self.route(envelope, io),
@@ -240,6 +247,7 @@ impl Members {
                     _ => self.push(key, event),
                 }
             }
+            _ if self.closing.is_some() => {}
             LogResponse::Opened(place, opened) => self.log_opened(place, opened),
             LogResponse::Removed(place) => self.tombstone_written(place),
             LogResponse::Space { .. } => unreachable!("the first thread announces it"),
@@ -265,6 +273,14 @@ impl Members {
     /// of the members, and the goals. Returns whether a client has received a response.
     pub(super) fn step(&mut self, io: &mut dyn HostIo) -> bool {
         let now_us = self.now.monotonic_us;
+        if self.closing.is_some() {
+            while let Some(key) =
+                self.schedule.pop_due(now_us).or_else(|| self.schedule.pop_queued())
+            {
+                self.step_closing(key, io);
+            }
+            return false;
+        }
         if self.tick_us <= now_us {
             self.tick(io);
         }
@@ -380,7 +396,7 @@ impl Members {
     }
 
     /// Steps the member with all of its events. Returns whether a client has received a response.
-    fn step_fully(&mut self, key: Key, io: &mut dyn HostIo) -> bool {
+    pub(super) fn step_fully(&mut self, key: Key, io: &mut dyn HostIo) -> bool {
         let Members { table, out, deferred, now, is_inspected, .. } = self;
         let Some(slot) = table.get_mut(key) else { return false };
         let place = slot.place;
@@ -409,6 +425,10 @@ impl Members {
     /// effects, and closes the member if it has stopped.
     fn follow_step(&mut self, key: Key, stepped: Stepped) {
         let Stepped { next_us, stop_reason, leads, awaited_split, .. } = stepped;
+        if self.closing.is_some() {
+            self.schedule.set_deadline(key, next_us);
+            return self.carry_out_deferred(key);
+        }
         let slot = &mut self.table[key];
         let place = slot.place;
         let has_parent = slot.parent.is_some();

@@ -16,6 +16,7 @@
 //! | `members`, `table`, `schedule` | the hosted members of a thread, and when each is stepped |
 //! | `routing` | which member gets a message, and what the host answers itself |
 //! | `lifecycle`, `jobs` | opening, failing and removing members, and their blocking work |
+//! | `closing` | the orderly stop of the hosted members |
 //! | `factory`, `files`, `erased` | all that depends on the type of the state machine or the disk |
 //! | `peers` | telling members about other hosts and about the disk |
 //! | `probes`, `splits`, `balance` | finding removed members, seeding new groups, moving leaders |
@@ -23,6 +24,7 @@
 //! | `shared`, `goal`, `operations` | the applications' view, and their operations |
 
 mod balance;
+mod closing;
 mod contract;
 mod erased;
 mod factory;
@@ -88,7 +90,7 @@ pub struct Host {
     inbox: Vec<HostEvent>,
     /// The member of the root group. `None` on every event thread but the first.
     root: Option<Root>,
-    /// This thread's hosted members. `None` on a host without groups, and after [`Host::close`].
+    /// This thread's hosted members. `None` on a host without groups, and once they have closed.
     members: Option<Box<Members>>,
     is_closing: bool,
 }
@@ -192,6 +194,7 @@ impl Host {
         if let Some(members) = members {
             members.out.emit(io);
         }
+        self.drop_saved_members(io);
         has_answered
     }
 
@@ -200,6 +203,7 @@ impl Host {
         let root = self.root.as_mut();
         let members = self.members.as_deref_mut();
         match (event, root, members) {
+            (HostEvent::Received { .. }, ..) if self.is_closing => {}
             (HostEvent::Received { from, route, message }, Some(root), members)
                 if route.group == root.place.group.0 =>
             {
@@ -207,7 +211,7 @@ impl Host {
                     (PeerMessage::Host(HostMessage::State(state)), Some(members)) => {
                         members.host_reported(from, state);
                     }
-                    (PeerMessage::Host(HostMessage::State(_)), None) if !self.is_closing => {
+                    (PeerMessage::Host(HostMessage::State(_)), None) => {
                         // If this is lost, the peer's next report is answered.
                         let _ = io.send(from, route, &PeerMessage::Host(HostMessage::Unknown));
                     }
@@ -230,7 +234,7 @@ impl Host {
             (HostEvent::Log(LogResponse::Event(place, event)), Some(root), _)
                 if place.group == root.place.group =>
             {
-                root.log_responded(event, io);
+                root.push(event);
             }
             (HostEvent::Log(LogResponse::Space { is_full }), Some(root), members) => {
                 root.push(if is_full { Event::LogFull } else { Event::LogHasSpace });
@@ -260,24 +264,31 @@ impl Host {
         self.root.as_ref().and_then(Root::stop_reason)
     }
 
-    /// Fails all requests in flight, and asks the other event threads to close. Dropping a state
-    /// machine may block, so the hosted state machines are dropped in jobs.
-    pub fn close(&mut self, io: &mut dyn HostIo) {
+    /// Fails all requests in flight, and asks the other event threads to close. The members then
+    /// save their states, so the host must be stepped until it [is closed](Host::is_closed).
+    pub fn close(&mut self, now: Now, io: &mut dyn HostIo) {
         self.is_closing = true;
         self.mailbox.stop();
-        if let Some(mut members) = self.members.take() {
-            members.close(io);
+        if let Some(members) = &mut self.members {
+            members.begin_closing(now);
         }
+        self.drop_saved_members(io);
         if let Some(root) = &mut self.root {
-            root.close();
+            root.close(now);
         }
     }
 
-    /// Whether the host may be dropped. After [`Host::close`], an inline state machine of the root
-    /// group may still wait for a write to the log, so that it can persist all that it has applied.
+    /// Drops the hosted members once all have closed. That may block, so it happens in jobs.
+    fn drop_saved_members(&mut self, io: &mut dyn HostIo) {
+        if let Some(mut members) = self.members.take_if(|members| members.are_closed()) {
+            members.close(io);
+        }
+    }
+
+    /// Whether the host may be dropped, because its members have written their logs and states.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.is_closing && self.root.as_ref().is_none_or(Root::is_closed)
+        self.is_closing && self.members.is_none() && self.root.as_ref().is_none_or(Root::is_closed)
     }
 
     /// The consensus module of the root member, if this thread runs it.

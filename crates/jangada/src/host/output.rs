@@ -350,7 +350,7 @@ impl Io for HostedIo<'_> {
             index = index.0,
             hashes = hashes.collect::<Vec<_>>().join(", "),
             "the states of a group differ between its hosts, and no majority agrees on one: find \
-             out which is right, and move the group away from the other hosts"
+             out which is right, and call `Handle::trust_state` on that host"
         );
     }
 }

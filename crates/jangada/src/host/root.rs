@@ -16,7 +16,7 @@ use jangada_net::{PeerMessage, Route};
 use jangada_raft::{Index, NodeId, SoftState};
 
 use super::contract::HostIo;
-use super::erased::{AnyMember, FlushingMember, RootMember};
+use super::erased::{AnyMember, RootMember};
 use super::members::Members;
 use super::output::not_sent;
 use super::peers::HostChange;
@@ -46,8 +46,8 @@ pub(super) struct Root {
 /// The stage that the root member has reached.
 enum Stage {
     Running(Box<dyn RootMember>),
-    /// The member is closed, but its state machine still waits for writes to the log.
-    Flushing(Box<dyn FlushingMember>),
+    /// The member serves nobody, but still writes its log and its state.
+    Closing(Box<dyn RootMember>),
     Closed,
 }
 
@@ -60,7 +60,7 @@ impl Root {
     pub(super) fn member(&self) -> Option<&dyn AnyMember> {
         match &self.stage {
             Stage::Running(member) => Some(&**member),
-            Stage::Flushing(_) | Stage::Closed => None,
+            Stage::Closing(_) | Stage::Closed => None,
         }
     }
 
@@ -72,7 +72,9 @@ impl Root {
     /// Collects the requests of the member's handles. Returns `Inbox::Stopping` if the member has
     /// stopped by itself.
     pub(super) fn collect(&mut self, waker: &Waker) -> Inbox {
-        let Stage::Running(member) = &mut self.stage else { return Inbox::Empty };
+        let (Stage::Running(member) | Stage::Closing(member)) = &mut self.stage else {
+            return Inbox::Empty;
+        };
         if self.stop_reason.is_some() {
             return Inbox::Stopping;
         }
@@ -82,22 +84,9 @@ impl Root {
     }
 
     pub(super) fn push(&mut self, event: Event) {
-        if let Stage::Running(member) = &mut self.stage {
+        if let Stage::Running(member) | Stage::Closing(member) = &mut self.stage {
             member.push(event);
             self.has_events = true;
-        }
-    }
-
-    /// Passes a response of the log to the member. A closed member that is still flushing uses only
-    /// completed writes, and may answer each with a further write.
-    pub(super) fn log_responded(&mut self, event: Event, io: &mut dyn HostIo) {
-        let Stage::Flushing(member) = &mut self.stage else { return self.push(event) };
-        let Event::LogWritten(written) = event else { return };
-        if let Some(batch) = member.flush_log(written) {
-            io.log(LogRequest::Write(vec![(self.place, batch)]));
-        }
-        if !member.needs_flush() {
-            self.stage = Stage::Closed;
         }
     }
 
@@ -108,7 +97,9 @@ impl Root {
         io: &mut dyn HostIo,
         members: Option<&mut Members>,
     ) -> bool {
-        let Stage::Running(member) = &mut self.stage else { return false };
+        let (Stage::Running(member) | Stage::Closing(member)) = &mut self.stage else {
+            return false;
+        };
         if self.stop_reason.is_some() || !self.has_events && now.monotonic_us < self.next_us {
             return false;
         }
@@ -123,14 +114,15 @@ impl Root {
         if let Some(members) = io.members {
             member.list_trusted(&mut members.trusted);
         }
+        self.drop_if_closed();
         stepped.has_answered
     }
 
     pub(super) fn next_step_us(&self) -> u64 {
         match self.stage {
-            Stage::Running(_) if self.has_events => 0,
-            Stage::Running(_) => self.next_us,
-            Stage::Flushing(_) | Stage::Closed => u64::MAX,
+            Stage::Closed => u64::MAX,
+            _ if self.has_events => 0,
+            _ => self.next_us,
         }
     }
 
@@ -138,11 +130,22 @@ impl Root {
         self.stop_reason
     }
 
-    pub(super) fn close(&mut self) {
+    pub(super) fn close(&mut self, now: Now) {
         self.stage = match std::mem::replace(&mut self.stage, Stage::Closed) {
-            Stage::Running(member) => member.close().map_or(Stage::Closed, Stage::Flushing),
+            Stage::Running(mut member) => {
+                member.close(now);
+                Stage::Closing(member)
+            }
             closing => closing,
         };
+        self.has_events = true;
+        self.drop_if_closed();
+    }
+
+    fn drop_if_closed(&mut self) {
+        if matches!(&self.stage, Stage::Closing(member) if member.is_closed()) {
+            self.stage = Stage::Closed;
+        }
     }
 
     pub(super) fn is_closed(&self) -> bool {

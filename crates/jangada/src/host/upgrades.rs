@@ -10,11 +10,8 @@
 
 use super::members::Members;
 use super::peers::HostChange;
-use crate::machine::versions::{DATED_HISTORIES_LEVEL, Versions, supports};
+use crate::machine::versions::{DATED_HISTORIES_LEVEL, FEATURE_LEVEL_MIN, Versions, supports};
 use crate::member::{Event, GroupEvent};
-
-/// What every program supports.
-pub(super) const FIRST_LEVEL: u16 = 1;
 
 impl Members {
     /// On the first thread: agrees on what all hosts support, if each has said so since it
@@ -25,7 +22,7 @@ impl Members {
             return;
         }
         let hosts = self.shared.hosts().into_iter().filter(|row| !row.lacks_groups);
-        let levels = hosts.map(|row| row.state.map_or(FIRST_LEVEL, |state| state.level));
+        let levels = hosts.map(|row| row.state.map_or(FEATURE_LEVEL_MIN, |state| state.level));
         let common = levels.map(Versions::decode).fold(Versions::decode(own), Versions::common);
         self.agree_on(common.encode());
     }
@@ -40,7 +37,9 @@ impl Members {
             self.table.iter().filter(|(_, slot)| !self.goals.contains_key(&slot.place.group));
         let members = slots.filter_map(|(_, slot)| slot.running());
         let versions = members.map(|running| running.member.applied_state().versions());
-        self.agree_on(versions.reduce(Versions::raised).map_or(FIRST_LEVEL, Versions::encode));
+        self.agree_on(
+            versions.reduce(Versions::raised).map_or(FEATURE_LEVEL_MIN, Versions::encode),
+        );
     }
 
     /// Tells all threads that every host has supported this level, if that is new.

@@ -17,8 +17,8 @@ use jangada_wal::{
 use crate::member::log::entry_cache::bytes_of;
 use crate::member::{LogBatch, LogPurge, LogRead, RepairCommand, RepairResult};
 
-/// A log, for a runtime that drives a [`Member`](crate::driver::Member) itself. A [`Node`](crate::raw::Node)
-/// takes the simpler [`LogStore`](crate::backend::LogStore).
+/// A log, for a runtime that drives a [`Member`](crate::driver::Member) itself. A
+/// [`Node`](crate::raw::Node) takes the simpler [`LogStore`](crate::backend::LogStore).
 ///
 /// One thread makes all calls, in the order of the member's effects.
 pub trait Log: Send + 'static {

@@ -7,16 +7,24 @@ pub(crate) mod saved;
 pub(crate) mod snapshot;
 pub(crate) mod versions;
 
+use std::any::Any;
 use std::io;
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
-use jangada_entry::Entry;
+use jangada_entry::{Entry, EntryType, ProposalId};
 use jangada_raft::Index;
 
 use crate::machine::snapshot::{
-    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, SnapshotView,
+    DigestView, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, SnapshotView,
 };
+use crate::machine::versions::Versions;
+
+/// The message of a state machine's panic, if it has one.
+pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> Option<&str> {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied())
+}
 
 /// The result of one applied command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,6 +43,27 @@ pub struct BatchEnd {
     pub applied: Index,
     /// The member's encoded applied state as of that entry.
     pub applied_state: Bytes,
+}
+
+/// The next timer of a state machine: see [`StateMachine::next_timer`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NextTimer {
+    /// The cluster time from which it is due, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The command version that the cluster needs for it.
+    pub version: u16,
+    /// Tells it from other timers with the same time.
+    pub id: u64,
+}
+
+/// Whether a leader has appended this entry for a [timer](StateMachine::next_timer). Such an entry
+/// is a command without a payload and without a client.
+#[must_use]
+#[inline]
+pub fn is_timer(entry: &Entry) -> bool {
+    entry.payload().is_empty()
+        && entry.kind() == EntryType::Command
+        && entry.header().proposal_id == ProposalId::default()
 }
 
 /// Where a state machine and its queries run.
@@ -84,6 +113,13 @@ pub trait StateMachine: Send + 'static {
     /// The number of entries between calls of [`StateMachine::checksum`]. It must never change in a
     /// cluster.
     const CHECKSUM_INTERVAL: u64 = CHECKSUM_INTERVAL;
+
+    /// Whether another build might apply old entries differently. The member then saves the state
+    /// when it stops, checks each replay against the running hash that it had before, and gives new
+    /// members a snapshot in place of entries that it no longer applies itself.
+    ///
+    /// A state machine that wraps another must pass this on.
+    const GUARDS_REPLAY: bool = false;
 
     /// Where the state machine runs. Asked once, at the start.
     ///
@@ -156,6 +192,35 @@ pub trait StateMachine: Send + 'static {
     fn checksum(&self, _command_version: u16) -> Option<u64> {
         None
     }
+
+    /// Whether members compare their states with [`StateMachine::digest_view`]. Asked once, at the
+    /// start. It needs [`SnapshotSupport::Whole`].
+    fn compares_states(&self) -> bool {
+        false
+    }
+
+    /// A view of the whole present state, whose digest another thread computes. Only members with
+    /// the same [`StateMachine::COMMAND_VERSION`] compare these digests, outside the running hash.
+    fn digest_view(&self) -> Option<DigestView> {
+        None
+    }
+
+    /// The earliest timer. Asked after each batch, with the cluster's command version.
+    ///
+    /// Once the timer is due, the leader appends [an entry](is_timer) of that version, which begins
+    /// a batch. By then the timer may be gone, so [`StateMachine::apply`] must look again.
+    fn next_timer(&self, _command_version: u16) -> Option<NextTimer> {
+        None
+    }
+
+    /// The number of clients' sessions, for the metrics. Asked after each batch.
+    fn open_sessions(&self) -> u64 {
+        0
+    }
+
+    /// Tells the versions that all members support, at the start and after each change. A
+    /// [view](StateMachine::view) must be in a format that all of them can load.
+    fn versions_changed(&mut self, _versions: Versions) {}
 
     /// The applied state that [`StateMachine::end_batch`] received with the last batch that was
     /// durable when the state machine was opened. `None` if it starts empty; the member then

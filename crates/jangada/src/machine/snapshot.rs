@@ -8,6 +8,8 @@
 //!    new one.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use jangada_raft::Index;
@@ -56,11 +58,76 @@ impl SnapshotView {
     pub fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
         (self.0)(out)
     }
+
+    /// The same view, whose writes fail once `flag` is set.
+    pub(crate) fn abandoned_if(self, flag: Arc<AtomicBool>) -> SnapshotView {
+        SnapshotView::new(move |out| self.write_to(&mut Abandonable { out, flag }))
+    }
+}
+
+struct Abandonable<'a> {
+    out: &'a mut dyn io::Write,
+    flag: Arc<AtomicBool>,
+}
+
+impl io::Write for Abandonable<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.flag.load(Ordering::Relaxed) {
+            return Err(io::Error::other("the member has stopped"));
+        }
+        self.out.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
 }
 
 impl std::fmt::Debug for SnapshotView {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("SnapshotView")
+    }
+}
+
+/// The digest of a whole state, and how much work it was.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StateDigest {
+    /// The digest.
+    pub digest: u64,
+    /// How many numbers, texts and other single values the state has.
+    pub values: u64,
+    /// Roughly how many bytes the state has in a snapshot.
+    pub bytes: u64,
+}
+
+/// The whole state as of one moment, whose digest another thread computes while applying continues.
+pub struct DigestView(Box<dyn FnOnce() -> StateDigest + Send>);
+
+impl DigestView {
+    /// A view whose digest `compute` returns.
+    pub fn new(compute: impl FnOnce() -> StateDigest + Send + 'static) -> DigestView {
+        DigestView(Box::new(compute))
+    }
+
+    /// Computes the digest, which may take any time.
+    #[must_use]
+    pub fn compute(self) -> StateDigest {
+        (self.0)()
+    }
+
+    /// The same view, whose digest also covers `hash`.
+    #[must_use]
+    pub fn including(self, hash: u64) -> DigestView {
+        DigestView::new(move || {
+            let state = self.compute();
+            StateDigest { digest: super::applied_state::mix(state.digest, hash), ..state }
+        })
+    }
+}
+
+impl std::fmt::Debug for DigestView {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("DigestView")
     }
 }
 

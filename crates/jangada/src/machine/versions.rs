@@ -9,8 +9,12 @@ use crate::machine::StateMachine;
 /// cluster has reached that level.
 pub const FEATURE_LEVEL: u16 = 3;
 
-/// The cluster version from which a follower's request for a read index carries its confirmation.
-pub(crate) const CONFIRMED_READS_LEVEL: u16 = 2;
+/// The feature level of the first release, which every program supports.
+pub(crate) const FEATURE_LEVEL_MIN: u16 = 2;
+
+/// The cluster version from which members compare their states, record their running hashes, stop
+/// serving where no majority agrees, and append entries for timers.
+pub(crate) const COMPARISONS_LEVEL: u16 = 3;
 
 /// The cluster version from which a restore or a forced recovery begins a dated
 /// [history](jangada_raft::Term::history).
@@ -22,7 +26,7 @@ pub const COMMAND_VERSION_MAX: u16 = 256;
 /// What a program supports, or what all members of a cluster support.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Versions {
-    /// This library's feature level, at most 255; 0 if it is not known yet.
+    /// This library's feature level, from 2 to 255.
     pub feature_level: u16,
     /// The application's command version, from 1 to [`COMMAND_VERSION_MAX`].
     pub commands: u16,
@@ -47,10 +51,12 @@ impl Versions {
         (self.commands - 1) << 8 | self.feature_level
     }
 
-    /// Decodes what [`Versions::encode`] returns. Every number is valid.
+    /// Decodes what [`Versions::encode`] returns. Every number is valid. A feature level of 0
+    /// or 1, which a cluster has until its first leader raises it, reads as 2.
     #[must_use]
     pub fn decode(encoded: u16) -> Versions {
-        Versions { feature_level: encoded & 0xff, commands: (encoded >> 8) + 1 }
+        let feature_level = (encoded & 0xff).max(FEATURE_LEVEL_MIN);
+        Versions { feature_level, commands: (encoded >> 8) + 1 }
     }
 
     /// What both support: the lower of each version.
@@ -81,6 +87,23 @@ pub(crate) fn supports(program: u16, cluster: u16) -> bool {
     Versions::decode(program).common(cluster) == cluster
 }
 
+/// Says why a program that supports `own` cannot run in a cluster at `cluster`, and what to do.
+pub(crate) fn explain_unsupported(cluster: u16, own: u16) -> String {
+    let (cluster, own) = (Versions::decode(cluster), Versions::decode(own));
+    if own.feature_level < cluster.feature_level {
+        return format!(
+            "the cluster version is {cluster}, but this program supports only versions up to {own}; \
+             start the program that the other members run (a cluster version is never lowered)"
+        );
+    }
+    format!(
+        "the cluster has risen to command version {}, but this program's `COMMAND_VERSION` is {}, \
+         so it is too late for a rollback; no data is lost, start the program that the other \
+         members run",
+        cluster.commands, own.commands
+    )
+}
+
 impl std::fmt::Display for Versions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.commands {
@@ -101,14 +124,20 @@ mod tests {
     #[test]
     fn command_version_1_is_encoded_as_the_feature_level_alone() {
         assert_eq!([encoded(0, 1), encoded(7, 1), encoded(1, 2)], [0, 7, 257]);
-        assert!((0..=u16::MAX).all(|number| Versions::decode(number).encode() == number));
+        let mut known = (0..=u16::MAX).filter(|number| number & 0xff >= FEATURE_LEVEL_MIN);
+        assert!(known.all(|number| Versions::decode(number).encode() == number));
+    }
+
+    #[test]
+    fn a_stored_level_of_0_or_1_reads_as_2() {
+        assert_eq!([0, 1, 257].map(|stored| Versions::decode(stored).encode()), [2, 2, 258]);
     }
 
     #[test]
     fn a_program_must_support_both_versions_of_its_cluster() {
         assert!(supports(encoded(2, 2), encoded(2, 1)));
         assert!(supports(encoded(2, 2), encoded(1, 2)));
-        assert!(!supports(encoded(1, 3), encoded(2, 1)));
+        assert!(!supports(encoded(2, 3), encoded(3, 1)));
         assert!(!supports(encoded(3, 1), encoded(1, 2)));
     }
 }

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::machine::applied_state::Membership;
 use crate::machine::saved::jobs::{StateJob, StateJobResult};
-use crate::machine::versions::Versions;
+use crate::machine::versions::explain_unsupported;
 use crate::member::log::metadata::Quarantine;
 
 /// An event that the driver passes to a member.
@@ -38,7 +38,8 @@ pub enum Event {
         peer: NodeId,
         /// The incarnation ID of the peer's data directory.
         incarnation: u64,
-        /// The encoded [`Versions`] that the peer supports; 0 if it reported none.
+        /// The encoded [`Versions`](crate::raw::Versions) that the peer supports; 0 if it reported
+        /// none.
         level: u16,
     },
     /// The transport has rejected a member that expects a peer at this member's address.
@@ -180,6 +181,10 @@ pub enum Event {
     MachineReturned,
     /// The state machine has ended a [prefetch](crate::raw::StateMachine::poll_prefetch).
     Prefetched,
+    /// The application asks for the applied state to be saved. The status shows when it is.
+    SaveState,
+    /// The operator has chosen this member's state, which has [diverged](crate::raw::Divergence).
+    TrustState,
     /// An event from a host with several groups.
     Group(GroupEvent),
 }
@@ -427,12 +432,7 @@ pub enum StopReason {
         leader: NodeId,
     },
     /// The cluster version has risen above what this program supports.
-    #[error(
-        "the cluster version is {}, but this program supports only versions up to {}, so it has \
-         stopped; start the program that the other members run",
-        Versions::decode(*cluster),
-        Versions::decode(*own)
-    )]
+    #[error("this member has stopped: {}", explain_unsupported(*cluster, *own))]
     Version {
         /// The cluster version.
         cluster: u16,
@@ -451,6 +451,12 @@ pub enum ProposeError {
     /// No leader was found in time.
     #[error("no leader was found in time; the command was not applied")]
     NoLeader,
+    /// The command was bound to a term in which this member does not lead, so no retry can succeed.
+    #[error(
+        "this member does not lead in the term of the command; it was not applied, read the \
+         leadership again and decide anew"
+    )]
+    TermEnded,
     /// Too many requests are in flight. Retry with backoff.
     #[error("too many requests are in flight; the command was not applied, retry with backoff")]
     Busy,
@@ -463,12 +469,13 @@ pub enum ProposeError {
     /// The command is larger than an entry may be, which is 64 MiB.
     #[error("the command is larger than an entry may be; it was not applied")]
     TooLarge,
-    /// The command's `Serialize` has failed, its `Deserialize` rejects what that has written, or it
-    /// is nested more than 256 levels deep. Serde's reason is logged at the level `debug`.
+    /// The command's `Serialize` has failed, its `Deserialize` rejects what that has written or
+    /// reads another value, or it is nested more than 256 levels deep. The reason is logged at the
+    /// level `debug`.
     #[error(
-        "the command cannot be encoded and decoded again; it was not applied, make the \
-         `Serialize` and `Deserialize` of its type agree, and nest at most 256 levels (serde's \
-         reason is in the debug log)"
+        "the command does not read back as itself; it was not applied, make the `Serialize` and \
+         `Deserialize` of its type agree, and nest at most 256 levels (the reason is in the debug \
+         log)"
     )]
     Unencodable,
     /// Not every member supports the command's version.
@@ -484,9 +491,10 @@ pub enum ProposeError {
          space"
     )]
     NoSpace,
-    /// This member's state differs from the majority's. Ask another member.
+    /// This member's state differs from the majority's, or has
+    /// [diverged](crate::Status::is_diverged). Ask another member.
     #[error(
-        "this member is quarantined because its state differs from that of a majority; the \
+        "this member is quarantined because its state differs from that of other members; the \
          command was not applied, ask another member"
     )]
     Quarantined,

@@ -2,8 +2,8 @@
 //! and transport.
 //!
 //! A driver passes in each [`Event`] and carries out each [`Effect`]. The member reads no clock and
-//! opens no file or socket, so the simulator runs the same code as a server. This file has the order
-//! of a step, and `received` passes each message to the part that it concerns.
+//! opens no file or socket, so the simulator runs the same code as a server. This file has the
+//! order of a step, and `received` passes each message to the part that it concerns.
 //!
 //! | directory | concern |
 //! |---|---|
@@ -11,15 +11,15 @@
 //! | `log` | writing, sending, repairing and purging entries |
 //! | `apply` | the state machine, and the worker that runs it |
 //! | `snapshots` | saving the state, and sending it to peers |
-//! | `hashes` | comparing the members' replies and states |
+//! | `hashes` | comparing replies and states, between members and across a restart |
 //! | `leadership` | elections, transfers and priorities; whether the member can serve |
 //! | `peers` | who the members are: connections, identities, membership, versions |
 //! | `time` | pings, the voters' clocks, and the cluster time |
 //! | `hosted` | all that only a member of a hosted group needs |
 //!
-//! Pings, the cluster time, priorities and comparisons are machines of their own. They have private
-//! state, take what they need as arguments, and return what to do. Only the `mod.rs` of their
-//! directory sees the member.
+//! Pings, the cluster time, priorities, timers and comparisons are machines of their own. They have
+//! private state, take what they need as arguments, and return what to do. Only the `mod.rs` of
+//! their directory sees the member.
 //!
 //! Invariants:
 //! 1. An entry enters the log only under the log ID that the consensus module assigned to it.
@@ -32,6 +32,7 @@
 mod apply;
 mod bounds;
 mod clients;
+mod closing;
 mod event;
 mod hashes;
 pub(crate) mod hosted;
@@ -79,12 +80,15 @@ pub use time::pings::PingResults;
 use crate::machine::StateMachine;
 use apply::Applying;
 use apply::lending::ApplierSlot;
+use apply::timer_entries::TimerEntries;
 use clients::admin::AdminRequests;
 use clients::leader_calls::LeaderCalls;
 use clients::proposals::{Proposals, Submission, entry_builder};
 use clients::reads::Reads;
 use clients::stages::Observations;
+use closing::Closing;
 use hashes::comparisons::Hashes;
+use hashes::replay::Replay;
 use hosted::Hosted;
 use leadership::availability::Availability;
 use leadership::first_start::FirstStart;
@@ -118,6 +122,8 @@ pub struct Member<M: StateMachine> {
     now: Now,
     /// `None` in the root group.
     hosted: Option<Hosted>,
+    /// Set once the member has been asked to stop.
+    closing: Option<Closing>,
 
     raft: Raft,
     timers: Timers,
@@ -131,7 +137,9 @@ pub struct Member<M: StateMachine> {
     // The state machine
     applier: ApplierSlot<M>,
     applying: Applying,
+    timer_entries: TimerEntries,
     hashes: Hashes,
+    replay: Replay,
     snapshots: SnapshotTransfers,
 
     // The log and its health
@@ -184,6 +192,10 @@ impl<M: StateMachine> Member<M> {
             effects.append(&mut self.effects);
         }
         std::mem::swap(&mut self.effects, effects);
+        if self.closing.is_some() {
+            self.step_closing(events);
+            return std::mem::swap(&mut self.effects, effects);
+        }
         for event in events.drain(..) {
             self.event(event);
         }
@@ -214,6 +226,9 @@ impl<M: StateMachine> Member<M> {
 
     /// The second half of a step: applies committed entries, and responds to clients.
     pub(crate) fn apply_committed(&mut self, effects: &mut Vec<Effect<M::Reply>>) {
+        if self.closing.is_some() {
+            return;
+        }
         std::mem::swap(&mut self.effects, effects);
         self.report_log_durable();
         self.report_stages();
@@ -243,6 +258,9 @@ impl<M: StateMachine> Member<M> {
     /// monotonic clock.
     #[must_use]
     pub fn next_step_us(&self) -> u64 {
+        if let Some(closing) = &self.closing {
+            return closing.next_us(self.now);
+        }
         let work_us = match self.hosted.as_ref().and_then(Hosted::quiet_until_us) {
             Some(until_us) => until_us,
             None => self.next_work_us(),
@@ -257,6 +275,8 @@ impl<M: StateMachine> Member<M> {
         let parts = [
             self.applying.next_us(self.now),
             self.hashes_next_us(),
+            self.replay.next_us().filter(|_| !self.log.writer.is_writing() && !self.is_repairing()),
+            self.timer_entry_us(),
             self.snapshots.next_us(may_offer, now_us),
             self.snapshot_request_us(),
             self.disk.next_us(self.log.writer.is_writing(), &self.options),
@@ -389,6 +409,8 @@ impl<M: StateMachine> Member<M> {
             Event::MachineReturned => self.machine_returned(),
             // Each step polls the state machine.
             Event::Prefetched => {}
+            Event::SaveState => self.save_on_demand(),
+            Event::TrustState => self.hashes.trust(),
             Event::Group(event) => self.group_event(event),
             Event::View(request) => self.view_requested(request),
             Event::StateJobDone(result) => self.state_job_done(result),
@@ -415,7 +437,7 @@ impl<M: StateMachine> Member<M> {
                     .submissions
                     .push(Submission { term: Some(term), ..Submission::own(builder) });
             }
-            Event::Read(batch) | Event::ReadAtLeast { batch, .. } if self.is_quarantined() => {
+            Event::Read(batch) | Event::ReadAtLeast { batch, .. } if self.refuses_requests() => {
                 self.effects.push(Effect::ReadRejected(batch));
             }
             Event::Read(batch) => self.reads.arrived(batch, None, self.now.monotonic_us),
@@ -433,6 +455,8 @@ impl<M: StateMachine> Member<M> {
             is_rolled_back: self.recovery.is_rolled_back,
             boots_min: self.recovery.boots_min.max(self.running_count.queued),
             peer_boots: self.recovery.peer_boots.clone(),
+            replay_mark: self.replay.mark(),
+            divergence: self.hashes.divergence(),
         };
         self.log.writer.queue_metadata(metadata.encode());
     }

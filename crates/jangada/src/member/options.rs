@@ -1,6 +1,6 @@
 //! The limits and intervals of a member.
 
-use jangada_raft::Limits;
+use jangada_raft::{Index, Limits};
 
 use super::StartError;
 use crate::machine::snapshot::CHUNK_BYTES_MAX;
@@ -60,6 +60,12 @@ pub struct Options {
     /// still take the place of any member. The hold ends with its membership, and does not cover
     /// the groups of a host. By default `false`.
     pub holds_version: bool,
+    /// How long a stopping member may take to save its state, if it
+    /// [guards its replay](crate::raw::StateMachine::GUARDS_REPLAY). By default one minute.
+    pub final_save_us: u64,
+    /// Makes this member's state count, if it starts with a [divergence](crate::raw::Divergence) at
+    /// exactly this index. A setting that was left behind thus decides no later one.
+    pub trusted_at: Option<Index>,
 }
 
 impl Default for Options {
@@ -97,6 +103,9 @@ impl Default for Options {
             stall_abort_us: 60_000_000,
             priority: 0,
             holds_version: false,
+            // Enough for several gigabytes.
+            final_save_us: 60_000_000,
+            trusted_at: None,
         }
     }
 }
@@ -152,6 +161,7 @@ impl Options {
         Ok(Options {
             election_timeout_us: timeout_us.min(UNLIMITED),
             leader_wait_us: self.leader_wait_us.min(UNLIMITED),
+            final_save_us: self.final_save_us.min(UNLIMITED),
             entry_cache_bytes_max: self.entry_cache_bytes_max.min(UNLIMITED),
             snapshot_window_bytes_max: self.snapshot_window_bytes_max.min(UNLIMITED),
             snapshot_chunk_bytes: self.snapshot_chunk_bytes.min(CHUNK_BYTES_MAX),

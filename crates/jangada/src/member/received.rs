@@ -76,6 +76,7 @@ impl<M: StateMachine> Member<M> {
             PeerMessage::HashRequest { index } => self.hash_requested(from, index),
             PeerMessage::HashResponse { index, hash } => self.hash_answered(from, index, hash),
             PeerMessage::HashDiffers { index, hash } => self.hash_differs(from, index, hash),
+            PeerMessage::Comparison(message) => self.comparison_received(from, message),
             PeerMessage::LeadershipClaim { term, priority, applied } => {
                 self.claim_received(from, term, priority, applied);
             }

@@ -9,12 +9,14 @@ use jangada_raft::{
 use super::apply::Applying;
 use super::apply::applier::Applier;
 use super::apply::lending::ApplierSlot;
+use super::apply::timer_entries::TimerEntries;
 use super::clients::admin::AdminRequests;
 use super::clients::leader_calls::LeaderCalls;
 use super::clients::proposals::Proposals;
 use super::clients::reads::Reads;
 use super::clients::stages::Observations;
 use super::hashes::comparisons::Hashes;
+use super::hashes::replay::Replay;
 use super::hosted::Hosted;
 use super::leadership::availability::Availability;
 use super::leadership::priority::Claims;
@@ -38,7 +40,7 @@ use crate::machine::StateMachine;
 use crate::machine::applied_state::{AppliedState, Membership, MetadataError};
 use crate::machine::saved::SavedState;
 use crate::machine::snapshot::{SnapshotError, SnapshotSupport};
-use crate::machine::versions::{Versions, supports};
+use crate::machine::versions::{explain_unsupported, supports};
 use crate::member::log::metadata::MemberMetadata;
 
 /// What a member starts from.
@@ -62,7 +64,7 @@ pub struct MemberStart {
     pub time_ms: u64,
     /// The member's metadata from its log.
     pub metadata: bytes::Bytes,
-    /// The encoded [`Versions`] that this program supports.
+    /// The encoded [`Versions`](crate::raw::Versions) that this program supports.
     pub level: u16,
     /// The entries with corrupted payloads.
     pub faulty: Vec<LogId>,
@@ -118,12 +120,7 @@ pub enum StartError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     /// The cluster version is above what this program supports.
-    #[error(
-        "the cluster version is {}, but this program supports only versions up to {}; start the \
-         program that the other members run (a cluster version is never lowered)",
-        Versions::decode(*cluster),
-        Versions::decode(*own)
-    )]
+    #[error("{}", explain_unsupported(*cluster, *own))]
     Version {
         /// The cluster version.
         cluster: u16,
@@ -182,6 +179,10 @@ impl<M: StateMachine> Member<M> {
         hosted: Option<Hosted>,
     ) -> Result<Member<M>, StartError> {
         let options = start.options.checked()?;
+        if let Some(saved) = &start.saved {
+            // A later program's state may not load, which would hide the real reason.
+            check_version(&start, &AppliedState::decode(&saved.record)?)?;
+        }
         let (mut applied_state, saver) = recovered(&mut machine, start.saved.as_ref(), is_loaded)?;
         let applied = applied_state.applied.index;
         let needed = check(&start, &applied_state, machine.snapshots())?;
@@ -212,6 +213,7 @@ impl<M: StateMachine> Member<M> {
             options,
             now,
             hosted,
+            closing: None,
             raft: Raft::new(raft_start),
             timers,
             time: ClusterTime::new(start.time_ms.max(applied_state.time_ms), now, &options),
@@ -238,7 +240,9 @@ impl<M: StateMachine> Member<M> {
             pings: Pings::of_root(start.id, now, &options),
             levels: Levels::new(start.level, &options),
             disk: StallDetector::new(now.monotonic_us),
+            timer_entries: TimerEntries::new(&options),
             hashes: Hashes::default(),
+            replay: Replay::new(metadata.replay_mark, applied),
             snapshots: SnapshotTransfers::new(saver, needed),
             applier: ApplierSlot::new(Applier::new(machine, applied_state, hosted_group)),
             raft_inputs: None,
@@ -246,9 +250,8 @@ impl<M: StateMachine> Member<M> {
             effects: Vec::new(),
         };
         member.start_with_members();
-        if let Some(quarantine) = metadata.quarantine {
-            member.resume_quarantine(quarantine);
-        }
+        member.log.withholds_saved_entries = M::GUARDS_REPLAY && applied > Index(0);
+        member.resume_standing(metadata.quarantine, metadata.divergence);
         Ok(member)
     }
 
@@ -295,9 +298,7 @@ fn check(
     applied_state: &AppliedState,
     offers: SnapshotSupport,
 ) -> Result<Option<Index>, StartError> {
-    if !supports(start.level, applied_state.version) {
-        return Err(StartError::Version { cluster: applied_state.version, own: start.level });
-    }
+    check_version(start, applied_state)?;
     if applied_state.is_deleted() {
         return Err(StartError::Deleted);
     }
@@ -316,6 +317,13 @@ fn check(
         return Err(StartError::Alone { ends });
     }
     Ok(is_needed.then_some(begins.index))
+}
+
+fn check_version(start: &MemberStart, applied_state: &AppliedState) -> Result<(), StartError> {
+    if !supports(start.level, applied_state.version) {
+        return Err(StartError::Version { cluster: applied_state.version, own: start.level });
+    }
+    Ok(())
 }
 
 /// Whether the cluster has other members. An empty configuration means that it has, because a

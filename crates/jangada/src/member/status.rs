@@ -11,7 +11,7 @@ use super::{FirstStartWait, Member, PeerSnapshots};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
 use crate::machine::snapshot::SnapshotSupport;
-use crate::member::log::metadata::Quarantine;
+use crate::member::log::metadata::{Divergence, Quarantine};
 
 /// A problem that does not prevent the start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -119,13 +119,31 @@ pub struct Status {
     pub log_stalled_us: u64,
     /// Why this member is quarantined.
     pub quarantine: Option<Quarantine>,
-    /// On the leader: where the members' states differ and none has a majority.
+    /// Why this member has diverged.
+    pub divergence: Option<Divergence>,
+    /// The index of the divergence. Below cluster version 3, no member diverges, and a leader shows
+    /// here where the members' hashes differ and none has a majority.
     pub hashes_differ: Option<Index>,
     /// Whether one call of the state machine has lasted for two election timeouts.
     pub is_blocked: bool,
+    /// Whether the member has had no contact with a leader, or as the leader with a quorum, for
+    /// about four election timeouts.
+    pub has_lost_contact: bool,
+    /// On a leader: how many committed entries each follower lacked at the last heartbeat.
+    pub lags: Arc<BTreeMap<NodeId, u64>>,
+    /// Roughly how large a state in memory was when it was last compared or saved; else 0.
+    pub state_bytes: u64,
+    /// See [`StateMachine::open_sessions`].
+    pub open_sessions: u64,
 }
 
 impl Status {
+    /// Whether the member is quarantined or has diverged, so that it serves no clients.
+    #[must_use]
+    pub fn refuses_requests(&self) -> bool {
+        self.quarantine.is_some() || self.divergence.is_some()
+    }
+
     /// Whether this machine's wall clock is more than a second off, so that it does not count.
     #[must_use]
     pub fn is_clock_stray(&self) -> bool {
@@ -191,8 +209,13 @@ impl<M: StateMachine> Member<M> {
             log_full: self.disk.is_full(),
             log_stalled_us: self.disk.stalled_us(),
             quarantine: self.hashes.quarantine(),
+            divergence: self.hashes.divergence(),
             hashes_differ: self.hashes.split(),
             is_blocked: self.is_blocked(),
+            has_lost_contact: self.has_lost_contact(),
+            lags: Arc::clone(&self.replication.lags),
+            state_bytes: self.hashes.state_bytes().unwrap_or(self.snapshots.saver.state_bytes),
+            open_sessions: self.applier.progress().open_sessions,
         }
     }
 }

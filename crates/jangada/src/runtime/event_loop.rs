@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
-use std::task::{Poll, Waker};
+use std::task::Poll;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -102,11 +102,12 @@ impl OpenedHost {
                 .map_err(NodeError::System)?;
         transport.set_spent_seeds(spent_seeds);
         keys.set(transport.keys());
-        let offline = Offline { log, workers: pool.workers() };
+        let offline = Offline { log, workers: pool.workers(), snapshots: None };
         let others =
             self.others.into_iter().map(|host| event_threads::start(host, clock, offline.clone()));
         let others = others.collect::<Result<Vec<_>, _>>().map_err(NodeError::System)?;
         let corrector = tokio::task::spawn_local(corrector);
+        let offline = Offline { snapshots: Some(snapshots.clone()), ..offline };
         let mut io = Network {
             transport,
             offline: offline.clone(),
@@ -126,8 +127,9 @@ impl OpenedHost {
             let (mut host, mut offline) = (first, offline);
             let stop_reason = run_loop(&mut host, &clock, io, has_groups).await;
             corrector.abort();
-            host.close(&mut offline);
-            tokio::time::timeout(patience, flush_log(host, &clock, offline, &metrics))
+            host.close(clock.now(), &mut offline);
+            let time = patience.saturating_add(Duration::from_micros(options.final_save_us));
+            tokio::time::timeout(time, finish_closing(host, &clock, offline, &metrics))
                 .await
                 .unwrap_or_else(|_| abort_stalled(patience));
             stop_reason
@@ -273,18 +275,21 @@ async fn run_loop(
     }
 }
 
-/// Lets the root group's state machine persist everything that it has applied, unless the log's
-/// disk is full.
-async fn flush_log(mut host: Host, clock: &Clock, mut io: Offline, metrics: &NodeMetrics) {
+/// Steps a closing host until its members have written their logs and states, or until the log
+/// waits for space.
+async fn finish_closing(mut host: Host, clock: &Clock, mut io: Offline, metrics: &NodeMetrics) {
     while !host.is_closed() && !metrics.log_blocked.load(Ordering::Relaxed) {
-        tokio::time::sleep(FLUSH_POLL).await;
-        host.poll(Waker::noop());
+        let ready = poll_fn(|context| match host.poll(context.waker()) {
+            Readiness::Idle => Poll::Pending,
+            Readiness::Ready | Readiness::Stopping => Poll::Ready(()),
+        });
+        let _ = tokio::time::timeout(CLOSING_POLL, ready).await;
         host.step(clock.now(), &mut io);
     }
 }
 
-/// How often a stopping member checks whether the log has completed its last write.
-const FLUSH_POLL: Duration = Duration::from_millis(1);
+/// How often a closing host checks its deadlines, and whether the log waits for space.
+const CLOSING_POLL: Duration = Duration::from_millis(1);
 
 /// Lets the other ready tasks run. Unlike `tokio::task::yield_now`, this does not look for new I/O.
 async fn yield_to_ready_tasks() {
@@ -416,7 +421,7 @@ impl HostIo for Network {
             index = index.0,
             hashes = hashes.join(", "),
             "the members' states differ, and no majority agrees on one: find out which is right, \
-             and replace the other members"
+             and make that member's state count"
         );
     }
 }

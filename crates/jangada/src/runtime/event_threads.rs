@@ -10,6 +10,7 @@ use jangada_net::{PeerMessage, Route, SendError};
 use jangada_raft::NodeId;
 
 use super::abort::abort_stalled;
+use super::snapshot_thread::SnapshotJob;
 use crate::driver::job::Job;
 use crate::handle::Unpark;
 use crate::host::{Host, HostIo, Readiness};
@@ -26,12 +27,13 @@ pub(super) fn start(host: Host, clock: Clock, io: Offline) -> std::io::Result<Jo
 
 fn run(mut host: Host, clock: Clock, mut io: Offline) {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-    loop {
+    while !host.is_closed() {
         let readiness = host.poll(&waker);
-        if readiness == Readiness::Stopping {
-            return host.close(&mut io);
-        }
         let now = clock.now();
+        if readiness == Readiness::Stopping {
+            host.close(now, &mut io);
+            continue;
+        }
         let wait_us = host.next_step_us().saturating_sub(now.monotonic_us);
         if readiness == Readiness::Idle && wait_us > 0 {
             std::thread::park_timeout(Duration::from_micros(wait_us));
@@ -48,6 +50,8 @@ pub(super) struct Offline {
     /// The queue of the log thread.
     pub(super) log: mpsc::Sender<LogRequest>,
     pub(super) workers: Workers,
+    /// The queue of the snapshot thread, for the last save of the root member.
+    pub(super) snapshots: Option<mpsc::Sender<SnapshotJob>>,
 }
 
 const ONLY_ROOT: &str = "only a running root member has this effect";
@@ -75,8 +79,11 @@ impl HostIo for Offline {
         unreachable!("{ONLY_ROOT}")
     }
 
-    fn state_job(&mut self, _: StateJob) {
-        unreachable!("{ONLY_ROOT}")
+    fn state_job(&mut self, job: StateJob) {
+        let snapshots = self.snapshots.as_ref().expect(ONLY_ROOT);
+        snapshots
+            .send(SnapshotJob::State(job))
+            .expect("the thread for snapshots outlives the loop");
     }
 
     fn peers(&mut self, _: Peers) {

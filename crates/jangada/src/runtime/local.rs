@@ -37,9 +37,9 @@ use crate::runtime::pool::{Pool, Workers};
 /// A cluster within this process. Dropping it, or stopping one member ([`Handle::stop`]), stops all
 /// members.
 ///
-/// If all state machines run [inline](crate::raw::Placement::Inline), a lone client runs the members
-/// itself, within [`Handle::propose`] or [`Handle::read`]. Hold no lock there that the state
-/// machine, a query or a waker takes.
+/// If all state machines run [inline](crate::raw::Placement::Inline), a lone client runs the
+/// members itself, within [`Handle::propose`] or [`Handle::read`]. Hold no lock there that the
+/// state machine, a query or a waker takes.
 pub struct LocalCluster<M: StateMachine> {
     handles: Vec<Handle<M>>,
     /// The loop's thread and the workers. `None` once they have been joined.
@@ -393,7 +393,9 @@ impl Io for Memory<'_> {
             StateJob::Save(state) if !state.is_awaited => StateJobResult::Skipped(state.applied),
             StateJob::Save(_) => job.run(&MemoryDisk::new()).expect(NO_DISK),
             StateJob::Install(_) => job.run(&std::mem::take(self.states)).expect(NO_DISK),
-            StateJob::Stage | StateJob::Discard => job.run(&*self.states).expect(NO_DISK),
+            StateJob::Stage | StateJob::Discard | StateJob::Digest(_) => {
+                job.run(&*self.states).expect(NO_DISK)
+            }
         };
         self.own.push(Event::StateJobDone(result));
     }

@@ -3,16 +3,20 @@
 //! A host may have thousands of groups, and a series for each would swamp a monitoring system. So
 //! the metrics of Raft describe the root group, and the other groups appear only as sums.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use jangada_net::PeerStats;
 use jangada_raft::{Index, NodeId, RoleKind, Term};
 use serde::{Deserialize, Serialize};
 
+use crate::handle::Handle;
+use crate::handle::latency::LatencyMetrics;
 use crate::host::SharedHost;
+use crate::machine::StateMachine;
 use crate::member::Status;
 use crate::runtime::pool::Workers;
 
@@ -93,16 +97,7 @@ pub struct LogWriteMetrics {
 impl LogWriteMetrics {
     /// The upper bounds of the buckets, from a disk with a protected cache to one that costs a
     /// leader its role.
-    pub const BOUNDS: [Duration; 8] = [
-        Duration::from_micros(250),
-        Duration::from_millis(1),
-        Duration::from_millis(4),
-        Duration::from_millis(16),
-        Duration::from_millis(64),
-        Duration::from_millis(256),
-        Duration::from_millis(1024),
-        Duration::from_millis(4096),
-    ];
+    pub const BOUNDS: [Duration; 8] = LatencyMetrics::BOUNDS;
 }
 
 /// A member's metrics at one moment. Counters begin at 0 with each start.
@@ -153,7 +148,7 @@ pub struct Metrics {
     pub snapshots_installed: u64,
     /// Whether its state differs from the majority's, so that it serves no requests.
     pub quarantined: bool,
-    /// On the leader: whether the members' states differ, and no majority agrees on one.
+    /// Whether it has [diverged](crate::Status::is_diverged), so that it serves no requests.
     pub diverged: bool,
     /// Whether one call of the state machine has lasted for two election timeouts.
     pub blocked: bool,
@@ -175,12 +170,41 @@ pub struct Metrics {
     pub hosted_without_quorum: u64,
     /// The threads that run state machines and other work that may block.
     pub workers: usize,
+    /// The highest command version that all members support.
+    #[serde(default)]
+    pub command_version: u16,
+    /// The open sessions.
+    #[serde(default)]
+    pub sessions: u64,
+    /// The time from a proposal on this member to its reply.
+    #[serde(default)]
+    pub proposals: LatencyMetrics,
+    /// Roughly how many bytes a state in memory had when it was last compared or saved; else 0.
+    #[serde(default)]
+    pub state_bytes: u64,
+    /// On the leader: how many committed entries each follower lacked at the last heartbeat.
+    #[serde(default)]
+    pub follower_lags: BTreeMap<NodeId, u64>,
 }
 
 impl Metrics {
+    /// The metrics of a handle's member. Only the root group's include those of the node.
+    pub(crate) fn of<M: StateMachine>(handle: &Handle<M>) -> Metrics {
+        let counters = handle.shared().node_metrics.get().and_then(Weak::upgrade);
+        let counters = counters.and_then(|counters| counters.downcast().ok()).unwrap_or_default();
+        let (metrics, naming) = (Metrics::new(&handle.status(), &counters), handle.naming());
+        let lags = metrics.follower_lags.iter().map(|(peer, lag)| (naming.show(*peer), *lag));
+        Metrics {
+            leader: metrics.leader.map(|leader| naming.show(leader)),
+            proposals: handle.proposal_latencies(),
+            follower_lags: lags.collect(),
+            ..metrics
+        }
+    }
+
     /// **Unstable.** The metrics of a member on your own event loop, from
     /// [`Handle::status`](crate::raw::Handle::status) and
-    /// [`Opened::metrics`](crate::raw::Opened::metrics).
+    /// [`Opened::metrics`](crate::raw::Opened::metrics). They lack the proposals.
     #[must_use]
     pub fn new(status: &Status, counters: &NodeMetrics) -> Metrics {
         let hosted = counters.groups.as_ref().map(|groups| groups.counts()).unwrap_or_default();
@@ -216,6 +240,11 @@ impl Metrics {
             hosted_blocked: hosted.blocked,
             hosted_without_quorum: hosted.without_quorum,
             workers: counters.workers.as_ref().map_or(0, Workers::count),
+            command_version: status.applied_state.versions().commands,
+            sessions: status.open_sessions,
+            proposals: LatencyMetrics::default(),
+            state_bytes: status.state_bytes,
+            follower_lags: (*status.lags).clone(),
         }
     }
 
@@ -354,6 +383,9 @@ impl Display for Prometheus<'_> {
             ("hosted_blocked", "Blocked hosted members.", all.hosted_blocked),
             ("hosted_without_quorum", "Members without a quorum.", all.hosted_without_quorum),
             ("workers", "Threads for work that may block.", all.workers as u64),
+            ("command_version", "What all members support.", all.command_version.into()),
+            ("sessions", "Open sessions.", all.sessions),
+            ("state_bytes", "The size of a state in memory.", all.state_bytes),
             ("snapshots_sent_total", "Snapshots sent completely.", all.snapshots_sent),
             ("snapshots_installed_total", "Snapshots installed.", all.snapshots_installed),
             ("diverged", "Whether no majority agrees on the state.", all.diverged.into()),
@@ -376,16 +408,16 @@ impl Display for Prometheus<'_> {
         describe(f, name, "gauge", "The age of the log's unfinished write.")?;
         writeln!(f, "jangada_raft_{name} {}", all.log_write_in_progress.as_secs_f64())?;
 
-        let (name, LogWriteMetrics { count, time, buckets, .. }) =
-            ("log_write_seconds", all.log_writes);
-        describe(f, name, "histogram", "The time to write and sync a batch of the log.")?;
-        for (bound, count) in LogWriteMetrics::BOUNDS.iter().zip(buckets) {
-            let bound = bound.as_micros() as f64 / 1e6;
-            writeln!(f, "jangada_raft_{name}_bucket{{le=\"{bound}\"}} {count}")?;
+        let LogWriteMetrics { count, time, buckets, .. } = all.log_writes;
+        let help = "The time to write and sync a batch of the log.";
+        histogram(f, "log_write_seconds", help, LatencyMetrics { count, time, buckets })?;
+        histogram(f, "proposal_seconds", "The time from a proposal to its reply.", all.proposals)?;
+
+        let name = "follower_lag_entries";
+        describe(f, name, "gauge", "On the leader: committed entries that the follower lacks.")?;
+        for (peer, lag) in &all.follower_lags {
+            writeln!(f, "jangada_raft_{name}{{peer=\"{peer}\"}} {lag}")?;
         }
-        writeln!(f, "jangada_raft_{name}_bucket{{le=\"+Inf\"}} {count}")?;
-        writeln!(f, "jangada_raft_{name}_sum {}", time.as_secs_f64())?;
-        writeln!(f, "jangada_raft_{name}_count {count}")?;
 
         for (name, help, value) in PEER_METRICS {
             describe(f, name, kind_of(name), help)?;
@@ -395,6 +427,17 @@ impl Display for Prometheus<'_> {
         }
         Ok(())
     }
+}
+
+fn histogram(f: &mut Formatter<'_>, name: &str, help: &str, values: LatencyMetrics) -> fmt::Result {
+    describe(f, name, "histogram", help)?;
+    for (bound, count) in LatencyMetrics::BOUNDS.iter().zip(values.buckets) {
+        let bound = bound.as_micros() as f64 / 1e6;
+        writeln!(f, "jangada_raft_{name}_bucket{{le=\"{bound}\"}} {count}")?;
+    }
+    writeln!(f, "jangada_raft_{name}_bucket{{le=\"+Inf\"}} {}", values.count)?;
+    writeln!(f, "jangada_raft_{name}_sum {}", values.time.as_secs_f64())?;
+    writeln!(f, "jangada_raft_{name}_count {}", values.count)
 }
 
 fn kind_of(name: &str) -> &'static str {

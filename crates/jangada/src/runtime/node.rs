@@ -22,7 +22,7 @@ use crate::handle::Handle;
 use crate::handle::operation::NodeFuture;
 use crate::host::operations::Groups;
 use crate::identity::config::Config;
-use crate::machine::StateMachine;
+use crate::machine::{StateMachine, panic_text};
 use crate::member::{GroupId, StopReason};
 
 /// Why a node has stopped.
@@ -189,7 +189,7 @@ impl<M: StateMachine> Node<M> {
     /// The current metrics.
     #[must_use]
     pub fn metrics(&self) -> Metrics {
-        Metrics::new(&self.handle().status(), &self.running.metrics)
+        Metrics::of(self.handle())
     }
 
     /// Resolves once the member has stopped, and says why. Any number of tasks may wait.
@@ -280,6 +280,5 @@ fn catch_panic<T>(work: impl FnOnce() -> Result<T, NodeError>) -> Result<T, Node
 }
 
 fn message_of(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("(no message)").to_owned()
+    panic_text(panic).unwrap_or("(no message)").to_owned()
 }

@@ -199,6 +199,7 @@ pub(super) fn open_with_state<M: StateMachine>(
     handle.shared().uses_tcp.store(uses_tcp, Ordering::Relaxed);
     let pool = Pool::new();
     let metrics = Arc::new(NodeMetrics::new(pool.workers(), shared));
+    let _ = handle.shared().node_metrics.set(Arc::downgrade(&metrics) as _);
     metrics.log_bytes.store(log.bytes(), Ordering::Relaxed);
     let host = OpenedHost {
         first,

@@ -60,9 +60,10 @@ impl NodeError {
     #[must_use]
     pub fn kind(&self) -> NodeErrorKind {
         match self.raw() {
-            Detail::Config(_) | Detail::NotAMember(_) | Detail::HasGroups { .. } => {
-                NodeErrorKind::Config
-            }
+            Detail::Config(_)
+            | Detail::NotAMember(_)
+            | Detail::HasGroups { .. }
+            | Detail::Foreign { .. } => NodeErrorKind::Config,
             Detail::Listen { error, .. } if error.kind() == io::ErrorKind::AddrInUse => {
                 NodeErrorKind::InUse
             }
@@ -70,9 +71,7 @@ impl NodeError {
                 NodeErrorKind::Io
             }
             Detail::Storage(_) | Detail::Panicked(_) => NodeErrorKind::StateMachine,
-            Detail::Foreign { .. } | Detail::ForeignState { .. } | Detail::ForeignGroups { .. } => {
-                NodeErrorKind::Data
-            }
+            Detail::ForeignState { .. } | Detail::ForeignGroups { .. } => NodeErrorKind::Data,
             Detail::OwnState { error, .. } => kind_of_own_state(error),
             Detail::Saved(error) => kind_of_saved(error),
             Detail::Force(error) => kind_of_forced_recovery(error),

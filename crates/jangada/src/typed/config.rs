@@ -212,6 +212,13 @@ impl ConfigBuilder {
         self
     }
 
+    /// How long an orderly stop may take to save the state. After that the member logs a warning
+    /// and stops, and its next start applies the entries since the last save. By default a minute.
+    pub fn stop_timeout(mut self, timeout: Duration) -> Self {
+        self.raw.options.final_save_us = u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX);
+        self
+    }
+
     /// The most bytes of older entries that the log retains, so that a lagging member can catch up
     /// without a snapshot. By default as many as
     /// [`snapshot_after_bytes`](Self::snapshot_after_bytes).

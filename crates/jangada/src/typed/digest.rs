@@ -16,9 +16,12 @@
 //! The digests are chained into the running hash, which is stored and compared between builds. The
 //! digest of a given value must therefore never change.
 
+use std::cell::Cell;
 use std::fmt::{self, Write};
 
 use serde::ser::{self, Serialize, Serializer};
+
+use crate::machine::snapshot::StateDigest;
 
 /// A 64-bit digest of a value, equal on every platform and in every build. The digest reveals
 /// accidental differences, but is no defence against an attacker.
@@ -46,7 +49,53 @@ use serde::ser::{self, Serialize, Serializer};
 #[must_use]
 #[inline]
 pub fn digest(value: &(impl Serialize + ?Sized)) -> u64 {
-    value.serialize(Digester).unwrap_or(FAILED)
+    value.serialize(Digester(Exact)).unwrap_or(FAILED)
+}
+
+/// The digest by which members compare their states. It is never stored, and differs from
+/// [`digest`] in one way: a field that is zero, `false` or empty counts as absent, so that a build
+/// can add one with `#[serde(default)]`.
+pub(crate) fn state_digest(state: &impl Serialize) -> StateDigest {
+    let size = Size::default();
+    let digest = state.serialize(Digester(&size)).unwrap_or(FAILED);
+    StateDigest { digest, values: size.values.get(), bytes: size.bytes.get() }
+}
+
+/// What tells the two digests apart.
+trait Mode: Copy {
+    /// Whether all empty values have the digest of `None`.
+    const IGNORES_EMPTY: bool;
+
+    /// Counts a number, a text or a name with this many bytes.
+    fn count(self, _bytes: usize) {}
+
+    #[inline]
+    fn unless_empty(self, is_empty: bool, digest: u64) -> u64 {
+        if Self::IGNORES_EMPTY && is_empty { NONE } else { digest }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Exact;
+
+impl Mode for Exact {
+    const IGNORES_EMPTY: bool = false;
+}
+
+#[derive(Default)]
+struct Size {
+    values: Cell<u64>,
+    bytes: Cell<u64>,
+}
+
+impl Mode for &Size {
+    const IGNORES_EMPTY: bool = true;
+
+    #[inline]
+    fn count(self, bytes: usize) {
+        self.values.update(|values| values + 1);
+        self.bytes.update(|before| before + 1 + bytes as u64);
+    }
 }
 
 // The hash of each kind of value starts from one of these seeds, so that `0`, `false` and `""`
@@ -150,9 +199,23 @@ impl Write for ByteHasher {
 
 /// A serialiser whose output is the digest. Its error type is `fmt::Error`, because `digest` does
 /// not need to know why a value has failed.
-struct Digester;
+struct Digester<M>(M);
 
 type Digest = Result<u64, fmt::Error>;
+
+impl<M: Mode> Digester<M> {
+    /// A single value with this many significant bytes. One without any is empty.
+    #[inline]
+    fn single(self, bytes: usize, digest: u64) -> u64 {
+        self.0.count(bytes);
+        self.0.unless_empty(bytes == 0, digest)
+    }
+}
+
+#[inline]
+fn significant_bytes(number: u128) -> usize {
+    (u128::BITS - number.leading_zeros()).div_ceil(8) as usize
+}
 
 // Implements the methods for narrow numbers by calling the method for the widest type.
 macro_rules! widen {
@@ -164,16 +227,16 @@ macro_rules! widen {
     )* };
 }
 
-impl Serializer for Digester {
+impl<M: Mode> Serializer for Digester<M> {
     type Ok = u64;
     type Error = fmt::Error;
-    type SerializeSeq = Unordered;
-    type SerializeTuple = Ordered;
-    type SerializeTupleStruct = Ordered;
-    type SerializeTupleVariant = Ordered;
-    type SerializeMap = Unordered;
-    type SerializeStruct = Unordered;
-    type SerializeStructVariant = Unordered;
+    type SerializeSeq = Unordered<M>;
+    type SerializeTuple = Ordered<M>;
+    type SerializeTupleStruct = Ordered<M>;
+    type SerializeTupleVariant = Ordered<M>;
+    type SerializeMap = Unordered<M>;
+    type SerializeStruct = Unordered<M>;
+    type SerializeStructVariant = Unordered<M>;
 
     widen! {
         serialize_i8(i8) => serialize_i128,
@@ -194,50 +257,52 @@ impl Serializer for Digester {
 
     #[inline]
     fn serialize_bool(self, value: bool) -> Digest {
-        Ok(mix(BOOL, value.into()))
+        Ok(self.single(value.into(), mix(BOOL, value.into())))
     }
 
     #[inline]
     fn serialize_i128(self, value: i128) -> Digest {
-        Ok(integer(if value < 0 { NEGATIVE } else { NATURAL }, value.unsigned_abs()))
+        let (kind, magnitude) = (if value < 0 { NEGATIVE } else { NATURAL }, value.unsigned_abs());
+        Ok(self.single(significant_bytes(magnitude), integer(kind, magnitude)))
     }
 
     #[inline]
     fn serialize_u128(self, value: u128) -> Digest {
-        Ok(integer(NATURAL, value))
+        Ok(self.single(significant_bytes(value), integer(NATURAL, value)))
     }
 
     /// Gives all NaNs the same digest, because the same computation yields NaNs with different bits
     /// on different processors.
     #[inline]
     fn serialize_f64(self, value: f64) -> Digest {
-        Ok(mix(FLOAT, if value.is_nan() { u64::MAX } else { value.to_bits() }))
+        let bits = if value.is_nan() { u64::MAX } else { value.to_bits() };
+        Ok(self.single(significant_bytes(bits.into()), mix(FLOAT, bits)))
     }
 
     #[inline]
     fn serialize_char(self, value: char) -> Digest {
-        Ok(text(value.encode_utf8(&mut [0; 4])))
+        self.serialize_str(value.encode_utf8(&mut [0; 4]))
     }
 
     #[inline]
     fn serialize_str(self, value: &str) -> Digest {
-        Ok(text(value))
+        Ok(self.single(value.len(), text(value)))
     }
 
     fn collect_str<T: fmt::Display + ?Sized>(self, value: &T) -> Digest {
         let mut hasher = ByteHasher::new(TEXT);
         write!(hasher, "{value}")?;
-        Ok(hasher.finish())
+        Ok(self.single(hasher.length as usize, hasher.finish()))
     }
 
     #[inline]
     fn serialize_bytes(self, value: &[u8]) -> Digest {
-        Ok(ByteHasher::new(BYTES).write(value).finish())
+        Ok(self.single(value.len(), ByteHasher::new(BYTES).write(value).finish()))
     }
 
     #[inline]
     fn serialize_none(self) -> Digest {
-        Ok(NONE)
+        Ok(self.single(0, NONE))
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Digest {
@@ -246,7 +311,7 @@ impl Serializer for Digester {
 
     #[inline]
     fn serialize_unit(self) -> Digest {
-        Ok(mix(UNIT, 0))
+        Ok(self.single(0, mix(UNIT, 0)))
     }
 
     #[inline]
@@ -256,7 +321,7 @@ impl Serializer for Digester {
 
     #[inline]
     fn serialize_unit_variant(self, _: &str, _: u32, variant: &str) -> Digest {
-        Ok(text(variant))
+        self.serialize_str(variant)
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Digest {
@@ -274,17 +339,17 @@ impl Serializer for Digester {
     }
 
     #[inline]
-    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered, fmt::Error> {
-        Ok(Unordered::new(SEQUENCE))
+    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<M>, fmt::Error> {
+        Ok(Unordered::new(self.0, SEQUENCE))
     }
 
     #[inline]
-    fn serialize_tuple(self, _: usize) -> Result<Ordered, fmt::Error> {
-        Ok(Ordered(mix(TUPLE, 0)))
+    fn serialize_tuple(self, _: usize) -> Result<Ordered<M>, fmt::Error> {
+        Ok(Ordered { mode: self.0, hash: mix(TUPLE, 0), is_empty: true })
     }
 
     #[inline]
-    fn serialize_tuple_struct(self, _: &str, length: usize) -> Result<Ordered, fmt::Error> {
+    fn serialize_tuple_struct(self, _: &str, length: usize) -> Result<Ordered<M>, fmt::Error> {
         self.serialize_tuple(length)
     }
 
@@ -295,18 +360,19 @@ impl Serializer for Digester {
         _: u32,
         variant: &str,
         _: usize,
-    ) -> Result<Ordered, fmt::Error> {
-        Ok(Ordered(mix(TUPLE, text(variant))))
+    ) -> Result<Ordered<M>, fmt::Error> {
+        Ok(Ordered { mode: self.0, hash: mix(TUPLE, text(variant)), is_empty: false })
     }
 
     #[inline]
-    fn serialize_map(self, _: Option<usize>) -> Result<Unordered, fmt::Error> {
-        Ok(Unordered::new(MAP))
+    fn serialize_map(self, length: Option<usize>) -> Result<Unordered<M>, fmt::Error> {
+        // A struct with a flattened field arrives as a map of unknown length.
+        Ok(Unordered { has_fields: length.is_none(), ..Unordered::new(self.0, MAP) })
     }
 
     #[inline]
-    fn serialize_struct(self, _: &str, _: usize) -> Result<Unordered, fmt::Error> {
-        Ok(Unordered::new(STRUCT))
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Unordered<M>, fmt::Error> {
+        Ok(Unordered::new(self.0, STRUCT))
     }
 
     #[inline]
@@ -316,29 +382,37 @@ impl Serializer for Digester {
         _: u32,
         variant: &str,
         _: usize,
-    ) -> Result<Unordered, fmt::Error> {
-        Ok(Unordered::new(mix(STRUCT, text(variant))))
+    ) -> Result<Unordered<M>, fmt::Error> {
+        let name = text(variant);
+        Ok(Unordered { if_empty: name, ..Unordered::new(self.0, mix(STRUCT, name)) })
     }
 }
 
 /// The digest of a tuple in progress. Each element is hashed into the result of the earlier ones,
 /// so that their order counts.
-struct Ordered(u64);
+struct Ordered<M> {
+    mode: M,
+    hash: u64,
+    /// Whether all elements so far are empty.
+    is_empty: bool,
+}
 
 macro_rules! chain_elements {
     ($($kind:ident::$method:ident,)*) => { $(
-        impl ser::$kind for Ordered {
+        impl<M: Mode> ser::$kind for Ordered<M> {
             type Ok = u64;
             type Error = fmt::Error;
 
             fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> fmt::Result {
-                self.0 = mix(self.0, value.serialize(Digester)?);
+                let value = value.serialize(Digester(self.mode))?;
+                self.hash = mix(self.hash, value);
+                self.is_empty &= value == NONE;
                 Ok(())
             }
 
             #[inline]
             fn end(self) -> Digest {
-                Ok(self.0)
+                Ok(self.mode.unless_empty(self.is_empty, self.hash))
             }
         }
     )* };
@@ -353,19 +427,24 @@ chain_elements! {
 /// The digest of a sequence, a map or a struct in progress. The hashes of the elements, entries or
 /// fields are added up, so that their order does not count. An exclusive or would also ignore the
 /// order, but would let two equal elements cancel out.
-struct Unordered {
+struct Unordered<M> {
+    mode: M,
     /// The seed that tells sequences, maps, structs and struct variants apart.
     kind: u64,
     /// The wrapping sum of the hashes of the entries so far.
     sum: u64,
     /// In a map: the digest of the last key, whose value serde passes in the next call.
     key: u64,
+    /// Whether the entries of a map are the fields of a struct.
+    has_fields: bool,
+    /// The digest of a state if nothing was added.
+    if_empty: u64,
 }
 
-impl Unordered {
+impl<M: Mode> Unordered<M> {
     #[inline]
-    fn new(kind: u64) -> Unordered {
-        Unordered { kind, sum: 0, key: 0 }
+    fn new(mode: M, kind: u64) -> Unordered<M> {
+        Unordered { mode, kind, sum: 0, key: 0, has_fields: false, if_empty: NONE }
     }
 
     /// Adds an entry to the sum. The key and the value are hashed together first, so that swapping
@@ -377,16 +456,17 @@ impl Unordered {
 
     #[inline]
     fn finish(self) -> Digest {
-        Ok(mix(self.kind, self.sum))
+        let is_empty = M::IGNORES_EMPTY && self.sum == 0;
+        Ok(if is_empty { self.if_empty } else { mix(self.kind, self.sum) })
     }
 }
 
-impl ser::SerializeSeq for Unordered {
+impl<M: Mode> ser::SerializeSeq for Unordered<M> {
     type Ok = u64;
     type Error = fmt::Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> fmt::Result {
-        self.add(SEQUENCE, value.serialize(Digester)?);
+        self.add(SEQUENCE, value.serialize(Digester(self.mode))?);
         Ok(())
     }
 
@@ -396,17 +476,20 @@ impl ser::SerializeSeq for Unordered {
     }
 }
 
-impl ser::SerializeMap for Unordered {
+impl<M: Mode> ser::SerializeMap for Unordered<M> {
     type Ok = u64;
     type Error = fmt::Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> fmt::Result {
-        self.key = key.serialize(Digester)?;
+        self.key = key.serialize(Digester(self.mode))?;
         Ok(())
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> fmt::Result {
-        self.add(self.key, value.serialize(Digester)?);
+        let value = value.serialize(Digester(self.mode))?;
+        if !(M::IGNORES_EMPTY && self.has_fields && value == NONE) {
+            self.add(self.key, value);
+        }
         Ok(())
     }
 
@@ -418,7 +501,7 @@ impl ser::SerializeMap for Unordered {
 
 macro_rules! add_fields {
     ($($kind:ident,)*) => { $(
-        impl ser::$kind for Unordered {
+        impl<M: Mode> ser::$kind for Unordered<M> {
             type Ok = u64;
             type Error = fmt::Error;
 
@@ -426,7 +509,8 @@ macro_rules! add_fields {
             where
                 T: Serialize + ?Sized,
             {
-                let value = value.serialize(Digester)?;
+                let value = value.serialize(Digester(self.mode))?;
+                self.mode.count(name.len());
                 // A field that is `None` counts as absent, so that a later build can add one.
                 if value != NONE {
                     self.add(text(name), value);

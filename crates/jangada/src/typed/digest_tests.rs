@@ -131,3 +131,28 @@ fn digests_match_their_fixed_vectors() {
     assert_eq!(digest(&Reply::Stock { item: "tea", count: 3 }), 0x11b5_b4b7_256c_55ca);
     assert_eq!(digest(&(Reply::Empty, Reply::Count(1), Reply::Pair(1, 2))), 0x580e_17b6_106a_8721);
 }
+
+#[test]
+fn the_digest_of_a_state_ignores_empty_fields_but_no_entries() {
+    use std::collections::BTreeMap;
+
+    use super::state_digest;
+
+    #[derive(serde::Serialize)]
+    struct Old {
+        sum: u64,
+    }
+    #[derive(Default, serde::Serialize)]
+    struct New {
+        sum: u64,
+        refunds: (u64, bool, String, Vec<u8>, Option<u8>),
+        stock: BTreeMap<u8, u8>,
+    }
+    let of = |state: New| state_digest(&state).digest;
+    let old = state_digest(&Old { sum: 7 }).digest;
+    assert_eq!(of(New { sum: 7, ..New::default() }), old);
+    assert_ne!(of(New { sum: 8, ..New::default() }), old);
+    assert_ne!(of(New { sum: 7, stock: [(0, 0)].into(), ..New::default() }), old);
+    assert_ne!(state_digest(&(0, 1)).digest, state_digest(&(1, 0)).digest);
+    assert_eq!(state_digest(&vec!["abc"; 10]).bytes, 40);
+}

@@ -13,11 +13,12 @@ use jangada_raft::{Index, NodeId, Term};
 use crate::handle::admin::ResponseFuture;
 use crate::handle::backup::{BackupError, BackupSummary};
 use crate::handle::leadership::Leadership;
-use crate::handle::operation::WatchFuture;
+use crate::handle::operation::{NodeFuture, WatchFuture};
 use crate::handle::queries::{ReadContext, ReadLevel};
 use crate::handle::readers::ReaderKind;
-use crate::handle::{self as raw, block_on};
+use crate::handle::{self as raw, ReadError, block_on};
 use crate::member::{ProposeError, TransferError};
+use crate::runtime::Metrics;
 use crate::typed::encoding::{COMMAND_BYTES_TYPICAL, encode_command};
 use crate::typed::machine::Replicated;
 use crate::typed::reads::{ReadBarrier, ReadFuture, Readers};
@@ -63,9 +64,9 @@ impl<S: Replicated> Handle<S> {
         )
     }
 
-    /// As [`Handle::propose`], but fails with [`ProposeError::NoLeader`] unless this member leads
-    /// in `term`. Use this method for a decision that only the leader of that term may take
-    /// ([`Leadership::fencing_token`]). Once that term has ended, no retry in it can succeed.
+    /// As [`Handle::propose`], but only while this member leads in `term`. Use this method for a
+    /// decision that only the leader of that term may take ([`Leadership::fencing_token`]). Once
+    /// that is over, it fails with [`ProposeError::TermEnded`], which no retry can mend.
     pub fn propose_in_term(&self, command: S::Command, term: Term) -> ProposeFuture<S> {
         let version = S::command_version(&command);
         let propose = |entry| self.raw.propose_in_term(entry, version, term);
@@ -144,6 +145,35 @@ impl<S: Replicated> Handle<S> {
         to: impl Write + Send + 'static,
     ) -> ResponseFuture<Result<BackupSummary, BackupError>> {
         self.raw.backup_local(to)
+    }
+
+    /// Saves this member's state now, or syncs a durable one, and resolves with the last entry that
+    /// it covers ([`Status::saved`]). No restart applies the entries up to that one again.
+    ///
+    /// An orderly stop does this by itself. The call waits for as long as the disk is full.
+    ///
+    /// # Errors
+    /// If the member stops, is quarantined or has diverged.
+    pub fn snapshot(&self) -> NodeFuture<Result<Index, ReadError>> {
+        self.raw.snapshot()
+    }
+
+    /// Makes this member's state the one that counts, if it has [diverged](Status::is_diverged).
+    /// The member then serves again, and its state replaces those of the other diverged members.
+    /// **What only they have is lost**, so call this on one member alone. It also accepts a replay
+    /// that differs on purpose. On a member that has not diverged, it does nothing.
+    ///
+    /// # Errors
+    /// [`ReadError::Quarantined`] if a majority has another state, and [`ReadError::NoLeader`] on
+    /// a learner.
+    pub fn trust_state(&self) -> NodeFuture<Result<(), ReadError>> {
+        self.raw.trust_state()
+    }
+
+    /// This member's metrics. For a hosted group, they lack those of the node's log and peers.
+    #[must_use]
+    pub fn metrics(&self) -> Metrics {
+        Metrics::of(&self.raw)
     }
 
     /// Watches the leader and the term for changes, for work that only one member should do.

@@ -8,12 +8,13 @@ use jangada_raft::{Index, Term};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::machine::snapshot::SnapshotView;
+use crate::machine::snapshot::{DigestView, SnapshotView};
 use crate::machine::{CHECKSUM_INTERVAL, Placement};
 use crate::member::GroupId;
-use crate::typed::digest::digest;
-use crate::typed::encoding;
+use crate::typed::digest::{digest, state_digest};
+use crate::typed::encoding::{self, StateRules};
 use crate::typed::sessions::SessionLimits;
+use crate::typed::waiters::ChangedKeys;
 
 /// The size of the buffer through which a state is written or read. Serde moves a few bytes at a
 /// time, and 64 KiB makes the cost of the underlying reads and writes negligible.
@@ -25,8 +26,11 @@ pub(crate) const STREAM_BUFFER_BYTES: usize = 64 << 10;
 /// Every member applies the same commands in the same order, and must reach the same state and the
 /// same replies. So [`StateMachine::apply`] must not depend on a clock, on randomness, or on the
 /// order in which a `HashMap` iterates. Take the time from the command's [`Context`] instead.
-/// Members compare the [`digest`] of each reply, and a member that differs from the majority is
-/// quarantined until a snapshot has replaced its state.
+/// Members compare the [`digest`] of each reply, and from time to time their whole states. A member
+/// that differs from the majority is quarantined until a snapshot has replaced its state.
+///
+/// After a crash, a member applies the commands since its last saved state again, with the build
+/// that it then runs. If their replies differ, it [does not serve](crate::Status::is_diverged).
 ///
 /// The library writes the state to snapshots, so that it can purge the log. To support snapshots,
 /// derive `Clone`, `Serialize` and `Deserialize`, or implement [`Snapshot`].
@@ -35,11 +39,14 @@ pub(crate) const STREAM_BUFFER_BYTES: usize = 64 << 10;
 ///
 /// Commands, stored replies and the state are encoded as MessagePack, with the names of fields and
 /// variants. You may therefore reorder them, or add a field with `#[serde(default)]`, and still
-/// read the logs and snapshots of earlier builds. You may not rename them. Also note:
+/// read the logs and snapshots of earlier builds. You may not rename them. A stored field that
+/// has a value and that nothing reads stops the member, unless it is
+/// [dropped](StateMachine::DROPPED_FIELDS). Also note:
 ///
 /// - A type must read what it writes. One with `skip_serializing_if` but without `default` does
 ///   not, nor does a 128-bit integer within an enum with `tag` or `untagged`, or within a flattened
-///   field. Such a command is refused. Such a state stops the member at its next snapshot, with the
+///   field. Nor does an `untagged` enum of which an earlier variant fits a later one. Such a
+///   command is refused. Such a state stops the member at its next snapshot, with the
 ///   field in the error, and the log is kept for a corrected build.
 /// - In those same places, serde cannot give a variant of a plain enum its first field.
 /// - `Some(None)` differs from `None`. If a field has a `deserialize_with` that does the same
@@ -66,8 +73,8 @@ pub trait StateMachine: Snapshot + Send + 'static {
     /// The newest version of commands that this build can apply, from 1 to 256. The build must
     /// still apply all earlier versions.
     ///
-    /// During a rolling upgrade, an old member would stop at a command that it cannot decode, and
-    /// would ignore a field that it does not know. So when you add a command or change its effect,
+    /// During a rolling upgrade, an old member would stop at a command or a field that it does not
+    /// know. So when you add a command or change its effect,
     /// raise this number, and return it from [`StateMachine::command_version`] for that command.
     /// The command is then refused until every member supports it. From then on, members can no
     /// longer be downgraded.
@@ -90,6 +97,28 @@ pub trait StateMachine: Snapshot + Send + 'static {
     /// on a worker thread, so a slow call does not hold up Raft.
     const PLACEMENT: Placement = Placement::Worker;
 
+    /// The names of fields that earlier builds have stored, in the state or in commands, and whose
+    /// values this build gives up. Keep a name for as long as you may restore a backup with it.
+    ///
+    /// Raise [`StateMachine::COMMAND_VERSION`] with each new name. Earlier builds that lack the
+    /// name then refuse this build's snapshots, in which the values are gone.
+    const DROPPED_FIELDS: &'static [&'static str] = &[];
+
+    /// Whether members compare their whole states, if those are `Serialize`. Each comparison clones
+    /// the state, and they are spaced so as to cost a few per cent of the time at most.
+    ///
+    /// They ignore the order within collections, and fields that are `None`, zero, `false` or
+    /// empty. They pause while the members have different [`StateMachine::COMMAND_VERSION`]s, so
+    /// raise that with any other change of what the state serialises.
+    const COMPARES_STATES: bool = true;
+
+    /// Up to which encoded size a state is read back whole when it is saved, which takes the memory
+    /// of another copy. By default there is no limit.
+    ///
+    /// Beyond it, large collections receive only their first elements, and nothing is compared. So
+    /// the save shows that the state can be loaded, but not that it is the same.
+    const READ_BACK_BYTES_MAX: u64 = u64::MAX;
+
     /// Applies a committed command.
     ///
     /// A panic stops the member, and every other member that applies the command. So report an
@@ -107,14 +136,34 @@ pub trait StateMachine: Snapshot + Send + 'static {
         false
     }
 
-    /// A checksum of the whole state, such as `Some(jangada::digest(self))`, which members compare
-    /// every [`StateMachine::CHECKSUM_INTERVAL`] entries. A checksum reveals differences that have
-    /// not shown in any reply. The default is `None`, because the member applies nothing while it
-    /// computes a checksum.
+    /// The earliest timer: a cluster time, and the command that is applied once it has come.
     ///
-    /// Equal states must give equal checksums in every build. To add or change a checksum later,
-    /// raise [`StateMachine::COMMAND_VERSION`], and keep the old result while `command_version` is
-    /// below the new version.
+    /// Every member applies that command at the same place in the log, with a [`Context::time`]
+    /// that is not before the timer's. The reply is dropped. The command must remove or postpone
+    /// the timer, or it fires again. A group without a due timer writes nothing.
+    ///
+    /// This is called after each batch, so keep the timers sorted. The result must depend only on
+    /// the state and on `command_version`, which is the cluster's. To add or change timers later,
+    /// raise [`StateMachine::COMMAND_VERSION`], and keep the old result while that is lower.
+    fn next_timer(&self, _command_version: u16) -> Option<(SystemTime, Self::Command)> {
+        None
+    }
+
+    /// Names the keys whose state a command may change, so that it makes only their
+    /// [waiters](crate::Handle::wait_for_key) look again. By default it may change all.
+    fn changed_keys(_command: &Self::Command, keys: &mut ChangedKeys) {
+        keys.add_all();
+    }
+
+    /// A checksum of the whole state, which members compare every
+    /// [`StateMachine::CHECKSUM_INTERVAL`] entries. Only a state with a [`Snapshot`] of its own
+    /// needs one, since others are [compared anyway](StateMachine::COMPARES_STATES). The member
+    /// applies nothing while it computes a checksum.
+    ///
+    /// Equal states must give equal checksums in every build. So list the fields, as in
+    /// `jangada::digest(&(&self.stock, self.sum))`: `digest(self)` changes with each new one. To
+    /// add or change a checksum later, raise [`StateMachine::COMMAND_VERSION`], and keep the old
+    /// result while `command_version` is below the new version.
     fn checksum(&self, _command_version: u16) -> Option<u64> {
         None
     }
@@ -145,6 +194,20 @@ pub trait Replicated: Send + 'static {
     /// See [`StateMachine::CHECKSUM_INTERVAL`].
     const CHECKSUM_INTERVAL: u64 = CHECKSUM_INTERVAL;
 
+    /// See [`StateMachine::DROPPED_FIELDS`]. Here it concerns only commands.
+    const DROPPED_FIELDS: &'static [&'static str] = &[];
+
+    // These two matter only in memory. They are here for a state machine that wraps either kind.
+    #[doc(hidden)]
+    const COMPARES_STATES: bool = true;
+    #[doc(hidden)]
+    const READ_BACK_BYTES_MAX: u64 = u64::MAX;
+
+    /// See [`StateMachine::changed_keys`].
+    fn changed_keys(_command: &Self::Command, keys: &mut ChangedKeys) {
+        keys.add_all();
+    }
+
     /// See [`StateMachine::command_version`].
     fn command_version(_command: &Self::Command) -> u16 {
         1
@@ -164,6 +227,13 @@ impl<S: StateMachine> Replicated for S {
     const COMMAND_VERSION: u16 = <S as StateMachine>::COMMAND_VERSION;
     const SESSION_LIMITS: SessionLimits = <S as StateMachine>::SESSION_LIMITS;
     const CHECKSUM_INTERVAL: u64 = <S as StateMachine>::CHECKSUM_INTERVAL;
+    const DROPPED_FIELDS: &'static [&'static str] = <S as StateMachine>::DROPPED_FIELDS;
+    const COMPARES_STATES: bool = <S as StateMachine>::COMPARES_STATES;
+    const READ_BACK_BYTES_MAX: u64 = <S as StateMachine>::READ_BACK_BYTES_MAX;
+
+    fn changed_keys(command: &Self::Command, keys: &mut ChangedKeys) {
+        <S as StateMachine>::changed_keys(command, keys);
+    }
 
     fn command_version(command: &Self::Command) -> u16 {
         <S as StateMachine>::command_version(command)
@@ -307,11 +377,8 @@ impl Context {
 ///   large state should therefore be copy-on-write: a persistent collection, or shards in `Arc`s
 ///   that you change with `Arc::make_mut`.
 /// - The state is read back while it is written, to check that it can be loaded, and that it then
-///   has the same [`digest`]. So a field that is written must also be read.
-/// - To save memory, a state of over 32 MiB is not compared, and its large collections receive only
-///   their first elements. If your `Deserialize` objects to that, it should return an error and not
-///   panic. It then gets all of them. An upper limit that it puts on a large collection is not
-///   tested, so enforce that in `apply` too.
+///   has the same [`digest`]. So a field that is written must also be read. That takes the memory
+///   of another copy, unless you [limit](StateMachine::READ_BACK_BYTES_MAX) it.
 /// - A clone must not change with its original, as one that shares an `Arc<Mutex<_>>` does.
 /// - Loading replaces the whole value, so fields with `#[serde(skip)]` return to their defaults. If
 ///   the state holds a channel or a setting of this process, implement the trait yourself, on a
@@ -339,21 +406,32 @@ pub trait Snapshot {
     fn state_digest(&self) -> Option<u64> {
         None
     }
+
+    /// Captures the present state for a [comparison](StateMachine::COMPARES_STATES).
+    #[doc(hidden)]
+    fn state_digest_view(&self) -> Option<DigestView> {
+        None
+    }
 }
 
 #[diagnostic::do_not_recommend]
 impl<T: Clone + Serialize + DeserializeOwned + Send + 'static> Snapshot for T {
     fn view(&self) -> SnapshotView {
-        let state = self.clone();
-        SnapshotView::new(move |output| encoding::write_state(&state, output))
+        let (state, bytes_max) = (self.clone(), StateRules::current().read_back_bytes_max);
+        SnapshotView::new(move |output| encoding::write_state(bytes_max, &state, output))
     }
 
     fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
-        *self = encoding::read_state(input)?;
+        *self = encoding::read_state(input, StateRules::current())?;
         Ok(())
     }
 
     fn state_digest(&self) -> Option<u64> {
         Some(digest(self))
+    }
+
+    fn state_digest_view(&self) -> Option<DigestView> {
+        let state = self.clone();
+        Some(DigestView::new(move || state_digest(&state)))
     }
 }

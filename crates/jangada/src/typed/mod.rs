@@ -21,3 +21,4 @@ pub(crate) mod status;
 mod timeouts;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
+pub(crate) mod waiters;

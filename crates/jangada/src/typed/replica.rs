@@ -7,23 +7,29 @@
 //!
 //! Invariants:
 //! 1. The sessions are stored with the state, in the same snapshot or transaction.
-//! 2. No committed command is skipped. A command that this build cannot decode stops the member.
+//! 2. No committed command is skipped, nor any of its fields. One that this build cannot decode
+//!    stops the member.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::SystemTime;
 
 use bytes::{Bytes, BytesMut};
 use jangada_entry::Entry;
 use jangada_raft::Index;
 
 use crate::machine::snapshot::{
-    SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, SnapshotView,
+    DigestView, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, SnapshotView,
 };
-use crate::machine::{self as raw, ApplyResult, BatchEnd, Placement};
+use crate::machine::versions::Versions;
+use crate::machine::{self as raw, ApplyResult, BatchEnd, NextTimer, Placement, is_timer};
 use crate::member::ProposeError;
+use crate::typed::digest::digest;
 use crate::typed::durable::StorageError;
 use crate::typed::encoding;
 use crate::typed::machine::{Context, Replicated};
-use crate::typed::sessions::{SessionCommand, SessionReply, SessionTable};
+use crate::typed::sessions::{SessionCommand, SessionRefusal, SessionReply, SessionTable};
+use crate::typed::waiters::{ChangedKeys, Waiters};
 
 /// The results of the entries of a batch.
 pub(crate) type Results<S> = Vec<ApplyResult<SessionReply<<S as Replicated>::Reply>>>;
@@ -50,6 +56,7 @@ pub trait IntoReplica: Send + 'static {
 pub struct Replica<S: Replicated> {
     storage: Box<dyn Storage<S>>,
     sessions: SessionTable,
+    pub(super) waiters: Waiters<S>,
     /// If set, overrides the placement that the storage asks for. See [`Replica::with_placement`].
     placement: Option<Placement>,
 }
@@ -76,6 +83,8 @@ pub(crate) trait Storage<S: Replicated>: Send {
 
     fn checksum(&self, command_version: u16) -> Option<u64>;
 
+    fn next_timer(&self, command_version: u16) -> Option<(SystemTime, S::Command)>;
+
     fn snapshots(&self) -> SnapshotSupport;
 
     fn placement(&self) -> Placement {
@@ -86,7 +95,13 @@ pub(crate) trait Storage<S: Replicated>: Send {
         None
     }
 
-    // Only the storage for a state in memory implements the next two methods.
+    // Only the storage for a state in memory implements the next four methods.
+
+    fn digest_view(&self) -> Option<DigestView> {
+        None
+    }
+
+    fn versions_changed(&mut self, _versions: Versions) {}
 
     fn view(&self, _sessions: &SessionTable) -> SnapshotView {
         unreachable!("only a state in memory has whole snapshots")
@@ -128,19 +143,18 @@ pub(crate) trait Storage<S: Replicated>: Send {
 }
 
 /// The commands of one batch, each still encoded in its [`SessionCommand`].
-pub(crate) struct Commands<'a, S> {
+pub(crate) struct Commands<'a, S: Replicated> {
     entries: &'a [Entry],
     /// The replica's sessions. After [`Commands::apply`], a durable storage takes the changed rows
     /// from this table.
     pub(crate) sessions: &'a mut SessionTable,
-    machine: std::marker::PhantomData<fn(S)>,
+    /// The command of the timer that fires at the first entry.
+    timer: Option<S::Command>,
+    /// `None` if nobody waits.
+    changed: Option<&'a mut ChangedKeys>,
 }
 
 impl<'a, S: Replicated> Commands<'a, S> {
-    fn new(entries: &'a [Entry], sessions: &'a mut SessionTable) -> Commands<'a, S> {
-        Commands { entries, sessions, machine: std::marker::PhantomData }
-    }
-
     pub(crate) fn entries(&self) -> &'a [Entry] {
         self.entries
     }
@@ -153,16 +167,42 @@ impl<'a, S: Replicated> Commands<'a, S> {
         results: &mut Results<S>,
         mut apply: impl FnMut(S::Command, &Context) -> Result<S::Reply, E>,
     ) -> Result<(), E> {
-        results.reserve(self.entries.len());
-        for entry in self.entries {
-            results.push(self.sessions.apply(entry, |command| {
-                let context = Context::of(&entry.header());
-                let command = encoding::decode(command);
-                apply(command.unwrap_or_else(|error| undecodable::<S>(&context, &error)), &context)
-            })?);
+        let Commands { entries, sessions, timer, changed } = self;
+        let mut apply = |command: S::Command, context: &Context| {
+            if let Some(changed) = changed {
+                S::changed_keys(&command, changed);
+            }
+            let applied = catch_unwind(AssertUnwindSafe(|| apply(command, context)));
+            applied.unwrap_or_else(|panic| resume_with_entry(panic, context.index))
+        };
+        results.reserve(entries.len());
+        for entry in *entries {
+            let result = if !is_timer(entry) {
+                sessions.apply(entry, |command| {
+                    let context = Context::of(&entry.header());
+                    let command = encoding::decode_command(command, S::DROPPED_FIELDS);
+                    let command =
+                        command.unwrap_or_else(|error| undecodable::<S>(&context, &error));
+                    apply(command, &context)
+                })?
+            } else if let Some(command) = timer.take() {
+                let version = S::command_version(&command);
+                let reply = apply(command, &Context { version, ..Context::of(&entry.header()) })?;
+                ApplyResult { digest: digest(&Some(&reply)), reply: SessionReply::Applied(reply) }
+            } else {
+                ApplyResult { digest: 0, reply: SessionReply::Refused(SessionRefusal::Unknown) }
+            };
+            results.push(result);
         }
         Ok(())
     }
+}
+
+/// Goes on with a panic of `apply`, whose message then names the entry.
+#[cold]
+fn resume_with_entry(panic: Box<dyn std::any::Any + Send>, index: Index) -> ! {
+    let Some(text) = raw::panic_text(&*panic) else { resume_unwind(panic) };
+    resume_unwind(Box::new(format!("{text} (while applying entry {index})")))
 }
 
 /// Stops the member at a committed command that this build cannot decode. Skipping the command
@@ -181,7 +221,29 @@ fn undecodable<S: Replicated>(context: &Context, error: &dyn std::error::Error) 
 
 impl<S: Replicated> Replica<S> {
     pub(crate) fn new(storage: impl Storage<S> + 'static, sessions: SessionTable) -> Replica<S> {
-        Replica { storage: Box::new(storage), sessions, placement: None }
+        Replica { storage: Box::new(storage), sessions, waiters: Waiters::new(), placement: None }
+    }
+
+    /// The command of the timer that fires at this entry. Such an entry begins its batch, so the
+    /// present state is the one before it on every member.
+    fn due_timer(&self, entry: &Entry) -> Option<S::Command> {
+        let context = is_timer(entry).then(|| Context::of(&entry.header()))?;
+        let (time, command) = self.storage.next_timer(context.version)?;
+        (time <= context.time && S::command_version(&command) <= context.version).then_some(command)
+    }
+
+    /// Lets `apply` pass a batch to the storage, and then asks the waiters.
+    fn run(&mut self, entries: &[Entry], apply: impl FnOnce(&mut dyn Storage<S>, Commands<'_, S>)) {
+        let timer = entries.first().and_then(|first| self.due_timer(first));
+        let mut changed = (!self.waiters.is_empty()).then(ChangedKeys::default);
+        let commands =
+            Commands { entries, sessions: &mut self.sessions, timer, changed: changed.as_mut() };
+        apply(&mut *self.storage, commands);
+
+        if let Some((changed, last)) = changed.zip(entries.last()) {
+            let Context { index, time, .. } = Context::of(&last.header());
+            self.waiters.ask(self.machine(), changed, Some((index, time)));
+        }
     }
 
     /// Overrides the placement of a state machine in memory. The simulator can thus test both
@@ -233,13 +295,14 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
 
     const COMMAND_VERSION: u16 = S::COMMAND_VERSION;
     const CHECKSUM_INTERVAL: u64 = S::CHECKSUM_INTERVAL;
+    const GUARDS_REPLAY: bool = true;
 
     fn placement(&self) -> Placement {
         self.placement.unwrap_or_else(|| self.storage.placement())
     }
 
     fn apply(&mut self, commands: &[Entry], results: &mut Results<S>) {
-        self.storage.apply(Commands::new(commands, &mut self.sessions), results);
+        self.run(commands, |storage, commands| storage.apply(commands, results));
     }
 
     fn apply_batch(
@@ -251,8 +314,9 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
         let mut finish = Some(finish);
         let mut finish_once =
             |results: &mut Results<S>| finish.take().expect("a batch ends once")(results);
-        let commands = Commands::new(commands, &mut self.sessions);
-        self.storage.apply_batch(commands, results, &mut finish_once);
+        self.run(commands, |storage, commands| {
+            storage.apply_batch(commands, results, &mut finish_once);
+        });
     }
 
     fn commits_each_batch(&self) -> bool {
@@ -263,6 +327,30 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
     /// entries already cover them.
     fn checksum(&self, command_version: u16) -> Option<u64> {
         self.storage.checksum(command_version)
+    }
+
+    fn compares_states(&self) -> bool {
+        self.digest_view().is_some()
+    }
+
+    fn digest_view(&self) -> Option<DigestView> {
+        self.storage.digest_view()
+    }
+
+    fn next_timer(&self, command_version: u16) -> Option<NextTimer> {
+        let (time, command) = self.storage.next_timer(command_version)?;
+        // The cluster time has whole milliseconds, and a timer is never early.
+        let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let time_ms = u64::try_from(since_epoch.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
+        Some(NextTimer { time_ms, version: S::command_version(&command), id: digest(&command) })
+    }
+
+    fn open_sessions(&self) -> u64 {
+        self.sessions.open_sessions() as u64
+    }
+
+    fn versions_changed(&mut self, versions: Versions) {
+        self.storage.versions_changed(versions);
     }
 
     fn recovered(&self) -> Option<Bytes> {
@@ -294,6 +382,7 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
 
     fn load(&mut self, input: &mut dyn io::Read) -> Result<(), SnapshotError> {
         self.sessions = self.storage.load(input)?;
+        self.waiters.ask_all(self.machine());
         Ok(())
     }
 
@@ -309,5 +398,6 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
 
     fn installed(&mut self) {
         self.sessions = self.storage.installed();
+        self.waiters.ask_all(self.machine());
     }
 }

@@ -42,6 +42,11 @@ pub struct Status {
     pub commit: Index,
     /// The index of the last entry that the member has applied.
     pub applied: Index,
+    /// The index of the last entry that the member's saved state covers, so that no restart applies
+    /// it again. A command may be deleted from the program once this has passed its last use on
+    /// every member.
+    #[serde(default)]
+    pub saved: Index,
     /// The index of the last entry that the member has purged from its log.
     pub purged: Index,
     /// The highest [command version](crate::StateMachine::COMMAND_VERSION) that all members
@@ -53,7 +58,10 @@ pub struct Status {
     pub snapshots_installed: u64,
     /// Whether the member refuses requests, because its state differs from the majority's.
     pub is_quarantined: bool,
-    /// On the leader: whether the members' states differ, and no majority agrees on one.
+    /// Whether the member refuses requests, because it cannot tell that its state is right: the
+    /// members' states differ and none has a majority, or a replay has given other replies than
+    /// before. The log says which. A majority that agrees repairs it, and otherwise
+    /// [`Handle::trust_state`](crate::Handle::trust_state) decides.
     pub is_diverged: bool,
     /// Whether one call of the state machine has lasted for two election timeouts.
     pub is_blocked: bool,
@@ -76,6 +84,7 @@ impl Status {
             last_term: status.last_term,
             commit: status.commit,
             applied: status.applied_state.applied.index,
+            saved: status.machine_durable,
             purged: status.last_purged.index,
             command_version: status.applied_state.versions().commands,
             snapshots_sent: status.snapshots_sent,

@@ -715,7 +715,7 @@ fn members_whose_states_differ_say_so_in_their_statuses_and_metrics() {
     let id = hosts[0].create(&[1, 2, 3]);
     for host in &hosts {
         until("the verdict", || {
-            host.add(id, 1);
+            let _ = host.handle(id).propose(command(1)).wait();
             let is_counted = host.node.metrics().hosted_diverged == 1;
             (is_counted && host.groups.status(id).unwrap().state == GroupState::Diverged)
                 .then_some(())

@@ -79,6 +79,9 @@ impl StateMachine for Table {
     type Command = Command;
     type Reply = ();
 
+    const READ_BACK_BYTES_MAX: u64 = 32 << 20;
+    const COMPARES_STATES: bool = false;
+
     fn apply(&mut self, command: Command, _: &Context) {
         match command {
             Command::Fill(keys) => self.rows.extend(keys.map(|key| (key, Value::of(key)))),

@@ -32,6 +32,8 @@ impl<const VERSION: u16> StateMachine for Sum<VERSION> {
 
     const COMMAND_VERSION: u16 = VERSION;
     const CHECKSUM_INTERVAL: u64 = 8;
+    // So that only the checksum finds an `error`.
+    const COMPARES_STATES: bool = false;
 
     fn apply(&mut self, command: String, context: &Context) -> u64 {
         assert!(context.version <= VERSION, "a program receives no command that is too new for it");

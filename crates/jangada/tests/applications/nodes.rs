@@ -184,7 +184,7 @@ fn stopped_and_stop_report_a_panic_with_its_message() {
     node.handle().propose(POISON).wait().unwrap_err();
     for exit in [node.stopped().wait(), node.stop().wait().unwrap_err()] {
         let NodeExit::Panicked(message) = exit else { panic!("{exit:?}") };
-        assert_eq!(message, format!("cannot add {POISON}"));
+        assert!(message.starts_with(&format!("cannot add {POISON} (while applying entry ")));
     }
     // The directory and the address are free again.
     drop(cluster.start(1));

@@ -17,9 +17,15 @@ impl StateMachine for Forgetful {
     type Command = String;
     type Reply = u64;
 
+    const CHECKSUM_INTERVAL: u64 = 8;
+
     fn apply(&mut self, command: String, _: &Context) -> u64 {
         self.sum += command.len() as u64;
         self.sum
+    }
+
+    fn checksum(&self, _: u16) -> Option<u64> {
+        Some(self.sum)
     }
 }
 

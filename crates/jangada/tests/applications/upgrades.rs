@@ -1,7 +1,6 @@
 //! Rolling upgrades of an application's commands.
 
-use jangada::raw::{NodeError, StopReason};
-use jangada::{NodeErrorKind, NodeExit, ProposeError, SessionError};
+use jangada::{NodeErrorKind, ProposeError, SessionError};
 
 use crate::applications::machines::{Cluster, Sum, session, sum, until};
 
@@ -37,14 +36,9 @@ fn new_commands_are_rejected_until_every_member_is_upgraded() {
     assert_eq!(session(&new[0]).propose("2".into()).wait(), Ok(103));
     assert_eq!(sum(&new[2]), 103);
 
-    // The old program replays its log. It panics if it receives the new command.
     drop(new.pop());
-    let too_old = cluster.start::<Sum<1>>(1);
-    let ended = too_old.stopped().wait();
-    drop(too_old);
-    let NodeExit::Ended(error) = &ended else { panic!("{ended}") };
-    assert!(matches!(error.raw(), NodeError::Ended(StopReason::Version { .. })), "{ended}");
+    let error = cluster.try_start::<Sum<1>>(1).map(drop).expect_err("its saved state is too new");
     assert_eq!(error.kind(), NodeErrorKind::Version);
-    assert!(ended.to_string().contains(" with command version 2, but"), "{ended}");
+    assert!(error.to_string().contains("too late for a rollback"), "{error}");
     assert_eq!(sum(&cluster.start::<Sum<2>>(1)), 103);
 }

@@ -234,6 +234,7 @@ fn decode_body(
                 padding_age_us: fields.u64()?,
             }));
         }
+        kind::COMPARISON => return super::comparison::decode(fields).map(PeerMessage::Comparison),
         kind::BOOT_COUNT => {
             let count = fields.u32()?;
             fields.zero(4)?;

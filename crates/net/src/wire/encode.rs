@@ -84,6 +84,7 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
         PeerMessage::HashResponse { .. } | PeerMessage::HashDiffers { .. } => 16,
         PeerMessage::ReadIndexResponse { .. } | PeerMessage::LeadershipClaim { .. } => 24,
         PeerMessage::ClaimDeclined { .. } | PeerMessage::BootCount(_) => 8,
+        PeerMessage::Comparison(_) => super::comparison::BYTES,
         PeerMessage::Ping { .. } => 16,
         PeerMessage::Pong(_) => 32,
         PeerMessage::Padding => PADDING_BYTES,
@@ -168,6 +169,7 @@ pub fn encode_head(route: Route, message: &PeerMessage, size: Size, out: &mut By
             out.put_u64_le(pong.padding_age_us);
         }
         PeerMessage::Padding => out.put_bytes(0, PADDING_BYTES),
+        PeerMessage::Comparison(message) => super::comparison::encode(*message, out),
         PeerMessage::BootCount(count) => out.put_u64_le(u64::from(*count)),
         PeerMessage::HashRequest { index } => out.put_u64_le(index.0),
         PeerMessage::HashResponse { index, hash } | PeerMessage::HashDiffers { index, hash } => {
@@ -216,6 +218,7 @@ fn kind_of(message: &PeerMessage) -> u8 {
         PeerMessage::Pong(_) => kind::PONG,
         PeerMessage::Padding => kind::PADDING,
         PeerMessage::BootCount(_) => kind::BOOT_COUNT,
+        PeerMessage::Comparison(_) => kind::COMPARISON,
         PeerMessage::Snapshot(message) => snapshot::kind_of(message),
         PeerMessage::EntriesRequest { .. } => kind::ENTRIES_REQUEST,
         PeerMessage::EntriesResponse { .. } => kind::ENTRIES_RESPONSE,

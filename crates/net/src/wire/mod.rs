@@ -11,6 +11,7 @@
 //!    receiver check this.
 
 mod admin;
+mod comparison;
 mod decode;
 mod encode;
 mod error;
@@ -127,6 +128,7 @@ mod kind {
     pub(super) const PONG: u8 = 42;
     pub(super) const PADDING: u8 = 43;
     pub(super) const BOOT_COUNT: u8 = 44;
+    pub(super) const COMPARISON: u8 = 45;
 }
 
 /// The payloads of a message, in the order in which they follow the fixed part.

@@ -44,7 +44,7 @@ pub fn decode_as(version: u16, bytes: Bytes) -> Result<(Route, PeerMessage), Dec
 
 /// Whether `version` has this kind of message. A peer would close the connection at any other.
 pub(crate) fn has_message(version: u16, message: &PeerMessage) -> bool {
-    version >= 2 || !matches!(message, PeerMessage::BootCount(_))
+    version >= 2 || !matches!(message, PeerMessage::BootCount(_) | PeerMessage::Comparison(_))
 }
 
 /// Converts header and fixed part from the newest version to `version`.

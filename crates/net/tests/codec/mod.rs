@@ -219,6 +219,22 @@ fn any_message() -> impl Strategy<Value = PeerMessage> {
             .prop_map(|(index, hash)| PeerMessage::HashResponse { index: Index(index), hash }),
         1 => (0..1_u64 << 62, any::<u64>())
             .prop_map(|(index, hash)| PeerMessage::HashDiffers { index: Index(index), hash }),
+        2 => (0..1_u64 << 62, any::<u64>(), any::<bool>(), 0..7_usize).prop_map(|(index, hash, is_state, choice)| {
+            use jangada_net::{Comparison, Ruling, Subject};
+
+            let (index, subject) = (Index(index), if is_state { Subject::State } else { Subject::Replies });
+            let verdict = |ruling| Comparison::Verdict { subject, index, ruling };
+            let all = [
+                Comparison::StateRequest { index, level: hash as u16 },
+                Comparison::StateResponse { index, digest: Some(hash) },
+                Comparison::StateResponse { index, digest: None },
+                Comparison::Reminder(subject),
+                verdict(Ruling::NoMajority),
+                verdict(Ruling::Majority(hash)),
+                verdict(Ruling::Trusted(hash)),
+            ];
+            PeerMessage::Comparison(all[choice])
+        }),
         1 => (log_id(), any::<u32>()).prop_map(|(LogId { term, index }, priority)| {
             PeerMessage::LeadershipClaim { term, priority, applied: index }
         }),

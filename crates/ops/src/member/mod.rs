@@ -314,7 +314,7 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
             (answer, _) => answer,
         };
         let answer = answer.map_err(|error| match error {
-            ProposeError::NoLeader => RequestError::NotProposed,
+            ProposeError::NoLeader | ProposeError::TermEnded => RequestError::NotProposed,
             ProposeError::Busy if is_late() => RequestError::NotProposed,
             ProposeError::Busy => RequestError::Busy,
             ProposeError::TooLarge => RequestError::TooLarge,
@@ -487,7 +487,7 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
                 .membership
                 .removed()
                 .contains(&NodeId(member.member_id)),
-            is_quarantined: status.quarantine.is_some(),
+            is_quarantined: status.refuses_requests(),
             is_recovering: status.is_recovering,
             leader_changes: status.leader_changes,
             proposals_pending: counts.pending.load(Ordering::Relaxed),

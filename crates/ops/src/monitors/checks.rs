@@ -27,7 +27,7 @@ pub(super) async fn run<A: Application>(api: LocalMember<A>) {
         tokio::time::sleep(INTERVAL).await;
         reports.check(begin.elapsed(), &api, api.node_metrics());
         let node_status = api.node_status();
-        api.shutdown().set_unhealthy(node_status.quarantine.is_some() || api.is_cut_off());
+        api.shutdown().set_unhealthy(node_status.refuses_requests() || api.is_cut_off());
         log_snapshots(&mut snapshots, &node_status);
         warn_of_log_size(&mut warn_at, api.node_metrics().log_bytes.load(Ordering::Relaxed));
     }

@@ -103,7 +103,7 @@ fn report(api: &LocalMember<impl Application>, metrics: &Metrics, load: Load) ->
         version: env!("CARGO_PKG_VERSION").to_owned(),
         uptime_ms: metrics.overview.now_ms(),
         applied: status.applied_state.applied.index.0,
-        is_quarantined: status.quarantine.is_some(),
+        is_quarantined: status.refuses_requests(),
         needs_snapshot: status.needs_snapshot,
         is_disk_full: api.is_disk_full(),
         is_memory_full: api.lacks_space() && !api.is_disk_full(),

@@ -206,6 +206,8 @@ pub struct Config {
     pub force_new_cluster: bool,
     /// Whether that goes on although the backups are newer, or cannot be read.
     pub ignores_backups: bool,
+    /// The index of the divergence at which this member's state counts.
+    pub trusted_at: Option<u64>,
     /// Whether peers with a known key must prove that they have it.
     pub peer_proof: bool,
     /// The heartbeat interval.
@@ -330,6 +332,9 @@ impl Config {
                 || settings.is_changed("force-new-cluster-on")
                     && settings.text("force-new-cluster-on") == settings.text("name"),
             ignores_backups: settings.flag("ignore-backups"),
+            trusted_at: settings
+                .is_changed("trust-state")
+                .then(|| settings.integer("trust-state").unsigned_abs()),
             peer_proof: settings.flag("peer-proof"),
             heartbeat_interval,
             election_timeout,

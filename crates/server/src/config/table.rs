@@ -124,6 +124,13 @@ const MEMBER: &[Setting] = &[
         "let --force-new-cluster go on although the cluster's backups are newer than this \
          member's log, or cannot be read",
     ),
+    Setting::supported(
+        "trust-state",
+        COUNT,
+        "0",
+        "where members have diverged and no majority agrees on a state: let this member's state \
+         count; give the index from its log, on one member",
+    ),
     Setting::supported("socket-reuse-port", Bool, "false", "set SO_REUSEPORT on listening sockets"),
     Setting::supported(
         "socket-reuse-address",

@@ -476,6 +476,7 @@ fn node_config(
             election_timeout_us: micros(config.election_timeout),
             leader_wait_us: micros(request_timeout(config)),
             priority: config.leader_priority,
+            trusted_at: config.trusted_at.map(jangada::Index),
             holds_version: config.holds_cluster_version,
             trailing_bytes_max: config.snapshot_catchup_bytes,
             ..Options::within(config.memory_limit)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::error::Error;
 use crate::lock;
-use crate::protocol::{Call, Contact, Request, Response, Route, Served, Versioned};
+use crate::protocol::{Call, Contact, Request, Response, Route, Served, Versioned, WAIT_MAX};
 use crate::runtime::{Runtime, within};
 
 /// How long the first attempt waits for a host: about the time in which others replace a silent
@@ -14,7 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The pause between two attempts doubles from the first of these to the second.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+pub(super) const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// Limits the addresses that a client learns, to the hosts of the largest cluster.
 const LEARNED_MAX: usize = 64;
@@ -156,6 +156,7 @@ impl<'a> Attempts<'a> {
             Call::Propose(.., Versioned(_, value)) | Call::Query(_, Versioned(_, value)) => {
                 self.patience.saturating_mul(1 + (value.0.len() >> 20) as u32)
             }
+            Call::Wait(..) => self.patience.saturating_add(WAIT_MAX),
             _ => self.patience,
         });
         let is_seed = self.link.seeds.iter().any(|seed| seed == address);

@@ -6,9 +6,11 @@ mod ranges;
 
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use jangada::NodeId;
+use jangada::replica::check_command;
+use jangada::{NodeId, digest};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncSeek, AsyncWrite};
 
@@ -18,12 +20,12 @@ use crate::key::Key;
 use crate::machine::{Shard, ShardLayout};
 use crate::net::Network;
 use crate::protocol::{
-    Blob, Call, REQUEST_BYTES_MAX, Route, Served, Versioned, check_name, checked_key, key_of,
-    unexpected,
+    Blob, Call, REQUEST_BYTES_MAX, Route, Served, Versioned, WAIT_MAX, check_name, checked_key,
+    key_of, undecodable, unexpected,
 };
 use crate::recovery::LostKeys;
 use crate::runtime::Runtime;
-use attempts::{Attempts, Link};
+use attempts::{Attempts, Link, PAUSE_MAX};
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) use creation::MAGIC;
 use creation::Source;
@@ -95,10 +97,61 @@ impl<S: Shard> Client<S> {
         shard: &str,
         query: S::Query,
     ) -> Result<(S::Answer, Option<Key>), Error> {
-        let key = checked_key(S::Layout::query_key(&query))?;
-        let query = Versioned(S::query_version(&query), Blob::encode(&query, REQUEST_BYTES_MAX)?);
+        let (key, query) = encode_query::<S>(query)?;
         let call = |route: &Route| Call::Query(route.group, query.clone());
-        match self.routes.read(&mut self.attempts(), (shard, &key), call).await?.0 {
+        self.answer(self.attempts(), (shard, &key), call).await
+    }
+
+    /// Waits until the answer to a query satisfies `is_ready`, and returns it. The client does not
+    /// poll: a host responds when the answer changes, and nothing enters the log. In a
+    /// [`Splittable`](crate::Splittable) shard, the query must read only the state of its own key.
+    ///
+    /// The wait outlasts moves, splits and changes of leader, and may miss an answer that lasts
+    /// only for a moment. Drop the future to end it.
+    ///
+    /// # Errors
+    /// As [`Client::query`]. The [timeout](Client::with_timeout) does not limit the wait, but the
+    /// time without a quorum, which may be ten seconds longer.
+    pub async fn wait_for(
+        &self,
+        shard: &str,
+        query: S::Query,
+        mut is_ready: impl FnMut(&S::Answer) -> bool,
+    ) -> Result<S::Answer, Error> {
+        let (key, query) = encode_query::<S>(query)?;
+        let mut seen = None;
+        loop {
+            // After a failure, the client first asks what it has missed.
+            let is_first = AtomicBool::new(true);
+            let call = |route: &Route| match seen {
+                Some(seen) if is_first.swap(false, Ordering::Relaxed) => {
+                    Call::Wait(route.group, query.clone(), seen)
+                }
+                _ => Call::Query(route.group, query.clone()),
+            };
+            let held = seen.map_or(Duration::ZERO, |_| WAIT_MAX);
+            let attempts = Attempts::new(&self.routes.link, self.timeout.saturating_add(held));
+            let runtime = &self.routes.link.runtime;
+            let began = runtime.now();
+            let (answer, _) = self.answer(attempts, (shard, &key), call).await?;
+            if is_ready(&answer) {
+                return Ok(answer);
+            }
+
+            // A host of another build may compute another digest, and so always respond at once.
+            if seen.replace(digest(&answer)) == seen {
+                runtime.sleep((began + PAUSE_MAX).saturating_sub(runtime.now())).await;
+            }
+        }
+    }
+
+    async fn answer(
+        &self,
+        mut attempts: Attempts<'_>,
+        place: (&str, &Key),
+        call: impl Fn(&Route) -> Call,
+    ) -> Result<(S::Answer, Option<Key>), Error> {
+        match self.routes.read(&mut attempts, place, call).await?.0 {
             Served::Answer(answer, next) => Ok((answer.decode()?, next)),
             _ => Err(unexpected().without_doubt()),
         }
@@ -290,7 +343,13 @@ impl<S: Shard> Client<S> {
 
 fn encode<S: Shard>(command: S::Command) -> Result<(Key, Versioned), Error> {
     let encoded = Blob::encode(&command, REQUEST_BYTES_MAX)?;
+    check_command(&command, &encoded.0).map_err(|error| undecodable::<S::Command>(&error))?;
     Ok((key_of::<S>(&command)?, Versioned(S::command_version(&command), encoded)))
+}
+
+fn encode_query<S: Shard>(query: S::Query) -> Result<(Key, Versioned), Error> {
+    let key = checked_key(S::Layout::query_key(&query))?;
+    Ok((key, Versioned(S::query_version(&query), Blob::encode(&query, REQUEST_BYTES_MAX)?)))
 }
 
 impl<S> Clone for Client<S> {

@@ -303,7 +303,7 @@ impl<S: Shard> ShardFront<S> {
         let mut memory = ResponseMemory::new(share);
         // The router pays for a query's answer, and the other calls cannot be made twice.
         let is_final = match &request.call {
-            Call::Query(..) => true,
+            Call::Query(..) | Call::Wait(..) => true,
             Call::Propose(_, session, _) => session.is_none(),
             Call::Download(..) => {
                 memory = ResponseMemory::wait_for(share, CHUNK_BYTES as usize).await;

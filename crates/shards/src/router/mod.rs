@@ -7,6 +7,7 @@ mod announcements;
 mod hosts;
 mod recovery;
 mod shards;
+mod waits;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,7 +32,7 @@ use crate::lock;
 use crate::machine::{QueryContext, Shard, ShardLayout};
 use crate::protocol::{
     Blob, Call, Contact, RESPONSE_BYTES_MAX, Request, Response, Route, Served, Versioned,
-    check_name, checked_key, key_of,
+    check_name, checked_key, key_of, undecodable,
 };
 use crate::range::{Header, Range, RangeCommand, RangeReply, ShardId};
 use crate::runtime::{Runtime, Scratch, within};
@@ -190,8 +191,10 @@ impl<S: Shard> Router<S> {
         if let Some(to) = request.to.filter(|to| *to != own) {
             return self.forward(network, to, request).await;
         }
-        let (Call::OpenSession(group) | Call::Propose(group, ..) | Call::Query(group, _)) =
-            request.call
+        let (Call::OpenSession(group)
+        | Call::Propose(group, ..)
+        | Call::Query(group, _)
+        | Call::Wait(group, ..)) = request.call
         else {
             // Boxed, so that these rare calls do not enlarge the future of every request.
             return Response { result: Box::pin(self.manage(request.call)).await, leader: None };
@@ -213,6 +216,9 @@ impl<S: Shard> Router<S> {
                 self.propose(group, &range, session, command).await
             }
             Call::Query(_, query) => self.query(group, &range, query, share).await,
+            Call::Wait(_, query, seen) => {
+                Box::pin(self.query_after_change(group, &range, query, seen, share)).await
+            }
             _ => match range.open_session().await {
                 Ok(session) => Ok(Served::Session(session)),
                 Err(SessionError::NoSpace { .. }) => Ok(Served::NoSpace),
@@ -290,7 +296,7 @@ impl<S: Shard> Router<S> {
             Call::Announce(host, address) => self.take_announcement(host, address),
             Call::Steps(steps) => self.take_steps(steps).await,
             Call::ForceDirectory(force) => self.force_directory(force),
-            Call::OpenSession(_) | Call::Propose(..) | Call::Query(..) => {
+            Call::OpenSession(_) | Call::Propose(..) | Call::Query(..) | Call::Wait(..) => {
                 unreachable!("`serve` takes the calls for a range")
             }
         }
@@ -490,7 +496,8 @@ fn decode_command<S: Shard>(
     if *version > S::COMMAND_VERSION {
         return Err(Error::UnsupportedVersion);
     }
-    let command = encoded.decode()?;
+    let command = jangada::replica::decode_command(&encoded.0, S::DROPPED_FIELDS);
+    let command = command.map_err(|error| undecodable::<S::Command>(&error))?;
     let key = key_of::<S>(&command)?;
     Ok((command, key))
 }

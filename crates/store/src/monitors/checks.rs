@@ -63,7 +63,11 @@ pub(super) async fn run(api: KvMember) {
         }
         pass_last_deletion(&api, &mut bumped_to);
         let recently_reported = corrupt_reported.is_some_and(|at| at.elapsed() < REPORT_INTERVAL);
-        if let Some(index) = api.handle().with_status(|status| status.hashes_differ)
+        // From cluster version 3, such members refuse all requests, and so need no alarm.
+        let differs = |status: &jangada::raw::Status| {
+            status.hashes_differ.filter(|_| !status.refuses_requests())
+        };
+        if let Some(index) = api.handle().with_status(differs)
             && !recently_reported
             && !store.read().is_raised(AlarmKind::Corrupt)
         {

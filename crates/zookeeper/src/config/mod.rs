@@ -135,6 +135,8 @@ pub struct Config {
     pub force_new_cluster: bool,
     /// Whether a forced recovery goes on although the backups are newer, or cannot be read.
     pub ignores_backups: bool,
+    /// The index of the divergence at which this member's state counts.
+    pub trusted_at: Option<u64>,
     /// The backup with which a new ensemble begins.
     pub restore_from: Option<Location>,
     /// Whether `restore_from` may name a file that was not written with the backups' key.
@@ -306,6 +308,7 @@ impl Config {
             client_address,
             force_new_cluster: false,
             ignores_backups: false,
+            trusted_at: None,
             restore_from: None,
             allows_unauthenticated_backup: false,
             warnings,

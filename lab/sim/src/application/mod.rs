@@ -21,8 +21,8 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 use jangada::driver::Bound;
 use jangada::raw::{
-    ApplyResult, BatchEnd, Placement, SnapshotError, SnapshotReader, SnapshotStage,
-    SnapshotSupport, SnapshotView, StateMachine,
+    ApplyResult, BatchEnd, DigestView, NextTimer, Placement, SnapshotError, SnapshotReader,
+    SnapshotStage, SnapshotSupport, SnapshotView, StateMachine, Versions,
 };
 use jangada_entry::{Entry, EntryBuilder, EntryType, Header};
 use jangada_raft::{Index, NodeId};
@@ -195,6 +195,7 @@ impl<M: StateMachine> StateMachine for Recorder<M> {
 
     const COMMAND_VERSION: u16 = M::COMMAND_VERSION;
     const CHECKSUM_INTERVAL: u64 = M::CHECKSUM_INTERVAL;
+    const GUARDS_REPLAY: bool = M::GUARDS_REPLAY;
 
     fn checksum(&self, command_version: u16) -> Option<u64> {
         self.machine.checksum(command_version)
@@ -202,6 +203,22 @@ impl<M: StateMachine> StateMachine for Recorder<M> {
 
     fn placement(&self) -> Placement {
         self.placement.unwrap_or_else(|| self.machine.placement())
+    }
+
+    fn compares_states(&self) -> bool {
+        self.machine.compares_states()
+    }
+
+    fn digest_view(&self) -> Option<DigestView> {
+        self.machine.digest_view()
+    }
+
+    fn next_timer(&self, command_version: u16) -> Option<NextTimer> {
+        self.machine.next_timer(command_version)
+    }
+
+    fn versions_changed(&mut self, versions: Versions) {
+        self.machine.versions_changed(versions);
     }
 
     fn recovered(&self) -> Option<Bytes> {

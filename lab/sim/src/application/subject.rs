@@ -10,8 +10,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jangada::driver::AppliedState;
 use jangada::raw::{
-    self, ApplyResult, BatchEnd, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
-    StateMachine as _, StepResult,
+    self, ApplyResult, BatchEnd, DigestView, NextTimer, SnapshotError, SnapshotReader,
+    SnapshotStage, SnapshotSupport, StateMachine as _, StepResult, Versions,
 };
 use jangada::replica::{Replica, SessionCommand, SessionReply, Step};
 use jangada::{Placement, Replicated, SnapshotView, StorageError};
@@ -81,6 +81,7 @@ pub(crate) fn describe<S: Replicated<Command: Debug>>(payload: &[u8]) -> String 
         (Some(command), _) => format!("{command:?}"),
         (None, Some(SessionCommand::Open)) => "open a session".to_owned(),
         (None, Some(SessionCommand::Close(session))) => format!("close session {session}"),
+        (None, _) if payload.is_empty() => "a timer".to_owned(),
         (None, _) => format!("\"{}\"", payload.escape_ascii()),
     }
 }
@@ -242,6 +243,7 @@ impl<S: Replicated<Reply: Debug>> raw::StateMachine for Subject<S> {
 
     const COMMAND_VERSION: u16 = S::COMMAND_VERSION;
     const CHECKSUM_INTERVAL: u64 = S::CHECKSUM_INTERVAL;
+    const GUARDS_REPLAY: bool = true;
 
     fn placement(&self) -> Placement {
         self.replica.placement()
@@ -285,6 +287,22 @@ impl<S: Replicated<Reply: Debug>> raw::StateMachine for Subject<S> {
     fn checksum(&self, command_version: u16) -> Option<u64> {
         self.count("checksum", 1);
         self.replica.checksum(command_version)
+    }
+
+    fn compares_states(&self) -> bool {
+        self.replica.compares_states()
+    }
+
+    fn digest_view(&self) -> Option<DigestView> {
+        self.replica.digest_view()
+    }
+
+    fn next_timer(&self, command_version: u16) -> Option<NextTimer> {
+        self.replica.next_timer(command_version)
+    }
+
+    fn versions_changed(&mut self, versions: Versions) {
+        self.replica.versions_changed(versions);
     }
 
     fn recovered(&self) -> Option<Bytes> {

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use jangada::replica::{SessionCommand, SessionRefusal, SessionReply};
@@ -25,6 +26,7 @@ use crate::clients::script::Script;
 use crate::disk::DiskHandle;
 use crate::invariants::Violation;
 use crate::world::World;
+use crate::world::clocks::Clocks;
 use crate::world::timeline::Who;
 
 /// Delay between a response and the client's next request, in microseconds.
@@ -56,6 +58,30 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Debug for Sent<S> {
     }
 }
 
+/// What a simulated client knows when it chooses its next command. See
+/// [`Simulation::clients`](crate::Simulation::clients).
+#[non_exhaustive]
+pub struct ClientView<'a, S: Replicated> {
+    /// Which client this is, from 0.
+    pub client: usize,
+    /// The number of the command among those of all clients, from 1.
+    pub number: u64,
+    /// What the client's clock shows, which is right. The cluster time may differ.
+    pub time: SystemTime,
+    /// The client's own commands that have a reply, oldest first.
+    pub answered: Vec<&'a Sent<S>>,
+}
+
+impl<S: Replicated> Debug for ClientView<'_, S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ClientView").field("client", &self.client).finish_non_exhaustive()
+    }
+}
+
+/// Returns a client's next command, if it has one now.
+pub(crate) type Decide<S> =
+    dyn Fn(&mut Choices, &ClientView<'_, S>) -> Option<<S as Replicated>::Command> + Send + Sync;
+
 /// Returns the command with a number.
 pub(crate) type Generate<S> = dyn Fn(&mut Choices, u64) -> <S as Replicated>::Command + Send + Sync;
 
@@ -81,6 +107,8 @@ fn violated(invariant: &'static str, member: NodeId, seen: &str) -> Violation {
 pub(crate) struct Workload<S: Replicated> {
     pub(crate) source: Source<S>,
     pub(crate) generate: Box<Generate<S>>,
+    /// Takes the place of `generate` in a cluster.
+    pub(crate) decide: Option<Box<Decide<S>>>,
     pub(crate) checks: Vec<Check<S>>,
     pub(crate) reads: Option<Check<S>>,
     /// Whether clients repeat commands that are in doubt, without sessions.
@@ -140,6 +168,8 @@ struct Client<S: Replicated> {
     proposal: Option<Proposal<S>>,
     /// Whether it has a request in flight.
     is_waiting: bool,
+    /// The positions of its commands among the acknowledged ones.
+    answered: Vec<usize>,
 }
 
 struct Proposal<S: Replicated> {
@@ -186,6 +216,7 @@ impl<'a, S: Replicated<Command: Debug, Reply: Debug>> Proposers<'a, S> {
             session: None,
             proposal: None,
             is_waiting: false,
+            answered: Vec::new(),
         };
         Proposers {
             run,
@@ -227,7 +258,9 @@ impl<'a, S: Replicated<Command: Debug, Reply: Debug>> Proposers<'a, S> {
             }
             return;
         }
-        let (request, payload, version) = self.next_proposal(world.choices(), client);
+        let Some((request, payload, version)) = self.next_proposal(world, client) else {
+            return self.pause(world, client, BACK_OFF_US);
+        };
         match world.propose(member, &payload, version) {
             Some(proposal_id) => self.pending.proposed(proposal_id, (client, request)),
             None => self.pause(world, client, BACK_OFF_US),
@@ -235,24 +268,31 @@ impl<'a, S: Replicated<Command: Debug, Reply: Debug>> Proposers<'a, S> {
     }
 
     /// What a client proposes next, with its payload and version.
-    fn next_proposal(&mut self, choices: &mut Choices, client: usize) -> (Request, Vec<u8>, u16) {
-        let client = &mut self.clients[client];
+    fn next_proposal(
+        &mut self,
+        world: &mut World<Run<'a, S>>,
+        number: usize,
+    ) -> Option<(Request, Vec<u8>, u16)> {
+        let client = &mut self.clients[number];
         match client.session {
             None if client.uses_sessions => {
-                return (Request::Session, payload(SessionCommand::Open), 1);
+                return Some((Request::Session, payload(SessionCommand::Open), 1));
             }
             Some((session, serial)) if serial > SESSION_COMMANDS => {
                 client.session = None;
-                return (Request::Session, payload(SessionCommand::Close(session)), 1);
+                return Some((Request::Session, payload(SessionCommand::Close(session)), 1));
             }
             _ => {}
         }
-        let proposal = client.proposal.get_or_insert_with(|| {
-            self.numbered += 1;
-            let command = (self.run.workload.generate)(choices, self.numbered);
+        if client.proposal.is_none() {
+            let command = self.next_command(world, number)?;
             let (encoded, version) = encode::<S>(&command);
-            Proposal { command, encoded, version, is_in_doubt: false }
-        });
+            self.numbered += 1;
+            self.clients[number].proposal =
+                Some(Proposal { command, encoded, version, is_in_doubt: false });
+        }
+        let client = &self.clients[number];
+        let proposal = client.proposal.as_ref()?;
         let command = &proposal.encoded[..];
         let envelope = match client.session {
             None => SessionCommand::Plain(command),
@@ -260,7 +300,15 @@ impl<'a, S: Replicated<Command: Debug, Reply: Debug>> Proposers<'a, S> {
                 SessionCommand::Propose { session, serial, answered_up_to: serial - 1, command }
             }
         };
-        (Request::Command, payload(envelope), proposal.version)
+        Some((Request::Command, payload(envelope), proposal.version))
+    }
+
+    fn next_command(&self, world: &mut World<Run<'a, S>>, client: usize) -> Option<S::Command> {
+        let (Workload { generate, decide, .. }, number) = (self.run.workload, self.numbered + 1);
+        let Some(decide) = decide else { return Some(generate(world.choices(), number)) };
+        let time = SystemTime::UNIX_EPOCH + Duration::from_millis(Clocks::true_ms(world.now_us()));
+        let answered = self.clients[client].answered.iter().map(|at| &self.acknowledged[*at]);
+        decide(world.choices(), &ClientView { client, number, time, answered: answered.collect() })
     }
 
     fn receive(
@@ -313,6 +361,7 @@ impl<'a, S: Replicated<Command: Debug, Reply: Debug>> Proposers<'a, S> {
         match reply {
             SessionReply::Applied(reply) => {
                 client.session = client.session.map(|(session, serial)| (session, serial + 1));
+                client.answered.push(self.acknowledged.len());
                 self.acknowledged.push(Sent { command, reply: Some(reply) });
             }
             // The application's limits on sessions may be low.

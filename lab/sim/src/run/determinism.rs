@@ -31,7 +31,7 @@ use crate::run::real_clock::{self, Trial};
 const ENTRIES: u64 = 192;
 
 /// The cluster time of the first entry, and between entries, in milliseconds.
-const TIME_MS: (u64, u64) = (1_700_000_000_000, 50);
+pub(super) const TIME_MS: (u64, u64) = (1_700_000_000_000, 50);
 
 /// The batch size of the copies that do not apply entries one by one.
 const BATCH_ENTRIES: usize = 7;
@@ -88,7 +88,7 @@ pub(crate) fn check<S: Replicated<Command: Debug, Reply: Debug>>(
 }
 
 /// The log that all copies apply. A command's number is its index.
-fn entries<S: Replicated<Command: Debug>>(
+pub(super) fn entries<S: Replicated<Command: Debug>>(
     generate: &Generate<S>,
     seed: u64,
     start_ms: u64,

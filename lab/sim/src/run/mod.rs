@@ -12,6 +12,7 @@ pub mod shrink;
 pub mod simulation;
 pub mod sweep;
 pub mod tasks;
+mod upgrade;
 
 use crate::application::Application;
 use crate::bounds::Bounds;

@@ -24,7 +24,7 @@ use crate::application::comparison::Comparison;
 use crate::application::subject::{Observe, Source, describe};
 use crate::choices::Choices;
 use crate::clients::Clients;
-use crate::clients::proposers::{Check, Proposers, Run, Sent, Workload};
+use crate::clients::proposers::{Check, ClientView, Proposers, Run, Sent, Workload};
 use crate::clients::script::{self, Script};
 use crate::failure::Failure;
 use crate::faults::Fault;
@@ -37,6 +37,7 @@ use crate::run::run;
 use crate::run::scenario::{Counts, Held, Scenario};
 use crate::run::seed::Seed;
 use crate::run::sweep::{FailedSeed, Next, SweepOptions, sweep};
+use crate::run::upgrade::{self, Build};
 use crate::world::WorldOptions;
 
 /// The number of clients, unless the plan gives one.
@@ -81,9 +82,13 @@ pub struct Simulation<S: Replicated> {
     plan: Plan,
     seeds: Range<u64>,
     ignored: Vec<&'static str>,
+    upgrades: Vec<Box<Upgrade<S>>>,
     /// The result of checking the state machine alone.
     alone: OnceLock<Result<(), Box<Failure>>>,
 }
+
+/// Checks the way from this build to a later one.
+type Upgrade<S> = dyn Fn(&Workload<S>) -> Result<(), Violation> + Send + Sync;
 
 /// Why a test has failed. Its `Display` is the whole report.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -159,10 +164,18 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
             FaultPlan { given: vec![(Fault::ProcessKilled, KILL_RATE)], ..FaultPlan::all() };
         Simulation {
             name,
-            workload: Workload { source, generate, checks: vec![], reads: None, retries: false },
+            workload: Workload {
+                source,
+                generate,
+                decide: None,
+                checks: vec![],
+                reads: None,
+                retries: false,
+            },
             plan: Plan { faults, duration_us: DURATION_US, ..Plan::default() },
             seeds: SEEDS,
             ignored: Vec::new(),
+            upgrades: Vec::new(),
             alone: OnceLock::new(),
         }
     }
@@ -191,6 +204,44 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
     ) -> Self {
         self.workload.reads = Some(Check { invariant, holds: Box::new(holds) });
         self
+    }
+
+    /// Lets each client in a simulated cluster choose its next command by its earlier replies and
+    /// by the time, as a worker does that finishes the job which it has taken. With `None`, it is
+    /// asked again within a fifth of a second. All randomness must come from the [`Choices`].
+    ///
+    /// The checks without a cluster still take the `commands` of the constructor.
+    #[must_use]
+    pub fn clients(
+        mut self,
+        next: impl Fn(&mut Choices, &ClientView<'_, S>) -> Option<S::Command> + Send + Sync + 'static,
+    ) -> Self {
+        self.workload.decide = Some(Box::new(next));
+        self
+    }
+
+    /// Also checks an upgrade to a later build of a state machine in memory, and the rollback.
+    /// `machine` and `commands` are as in [`Simulation::new`].
+    ///
+    /// Both builds apply the commands of both, except those of a newer version, and load each
+    /// other's snapshots. Their replies, checksums and timers must agree, and so must their states
+    /// if they have the same `COMMAND_VERSION`. This runs without a cluster. Test the later build
+    /// under faults in a simulation of its own.
+    #[must_use]
+    pub fn upgrade_to<New: StateMachine<Command: Debug, Reply: Debug>>(
+        mut self,
+        machine: impl Fn() -> New + Send + Sync + 'static,
+        commands: impl Fn(&mut Choices, u64) -> <New as StateMachine>::Command + Send + Sync + 'static,
+    ) -> Self {
+        self.upgrades.push(Box::new(move |Workload { source, generate, .. }| {
+            let Source::Memory(create, ..) = source else {
+                panic!("`upgrade_to` takes only state machines in memory")
+            };
+            let open = || create().expect("the check of this build alone has opened it");
+            let new = Build { open: &|| upgrade::open(machine()), generate: &commands };
+            upgrade::check(&Build { open: &open, generate: &**generate }, &new)
+        }));
+        Simulation { alone: OnceLock::new(), ..self }
     }
 
     /// Lets `Debug` print anything for the fields with this name, in any struct of a state or a
@@ -274,7 +325,11 @@ impl<S: Replicated<Command: Debug, Reply: Debug>> Simulation<S> {
         let check = || {
             let Workload { source, generate, .. } = &self.workload;
             let comparison = Comparison::new(describe::<S>, 1, &self.ignored);
-            match caught(|| determinism::check(source, &**generate, &comparison)) {
+            let check = || {
+                determinism::check(source, &**generate, &comparison)?;
+                self.upgrades.iter().try_for_each(|check| check(&self.workload))
+            };
+            match caught(check) {
                 Ok(checked) => checked.map_err(|violation| Box::new(failure_of(&violation))),
                 Err(panic) => {
                     let (invariant, reason) = panic.into_failure();

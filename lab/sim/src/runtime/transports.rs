@@ -279,6 +279,7 @@ fn repeat_of(message: &PeerMessage) -> Repeat {
         | PeerMessage::HashRequest { .. }
         | PeerMessage::HashResponse { .. }
         | PeerMessage::HashDiffers { .. }
+        | PeerMessage::Comparison(_)
         | PeerMessage::Ping { .. }
         | PeerMessage::Pong(_)
         | PeerMessage::Padding

@@ -155,7 +155,7 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
         Event::LogPurged(log_id) => log_id.hash(into),
         Event::Repaired(result) => into.text(format_args!("{result:?}")),
         Event::SnapshotWorked(work) => work.name().hash(into),
-        Event::View(_) => {}
+        Event::View(_) | Event::SaveState | Event::TrustState => {}
         Event::StateJobDone(result) => into.text(format_args!("{result:?}")),
         Event::Propose(proposed) | Event::ProposeObserved { builder: proposed, .. } => {
             builder(proposed, into);
@@ -270,6 +270,7 @@ fn peer_message(message: &PeerMessage, into: &mut Fingerprint) {
         PeerMessage::Pong(pong) => pong.hash(into),
         PeerMessage::Padding => {}
         PeerMessage::BootCount(count) => count.hash(into),
+        PeerMessage::Comparison(step) => step.hash(into),
         PeerMessage::HashRequest { index } => index.hash(into),
         PeerMessage::HashResponse { index, hash } | PeerMessage::HashDiffers { index, hash } => {
             (index, hash).hash(into);

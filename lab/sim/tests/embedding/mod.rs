@@ -4,3 +4,4 @@
 mod guide;
 mod planted_bugs;
 mod quiet_bugs;
+mod second_build;

@@ -12,7 +12,8 @@ use jangada_wal::Disk;
 
 use super::transfer::StateStage;
 use super::{RECEIVED, SavedState, UNFINISHED, WriteError, is_full, remove_temporary};
-use crate::machine::snapshot::SnapshotView;
+use crate::machine::panic_text;
+use crate::machine::snapshot::{DigestView, SnapshotView, StateDigest};
 
 /// Work on the files of saved states. The runtime calls [`StateJob::run`].
 #[derive(Debug)]
@@ -25,6 +26,9 @@ pub enum StateJob {
     Install(SavedState),
     /// Removes the file of a snapshot that will not be installed.
     Discard,
+    /// Computes the digest of a view, for a comparison. As a job, it never runs beside a save, so
+    /// the two need little memory together.
+    Digest(DigestView),
 }
 
 /// A state that is not written yet.
@@ -60,6 +64,8 @@ pub enum StateJobResult {
     NoSpaceToInstall(SavedState),
     /// The file is removed.
     Discarded,
+    /// The digest of the view.
+    Digested(StateDigest),
 }
 
 impl StateJob {
@@ -82,6 +88,10 @@ impl StateJob {
             StateJob::Discard => {
                 remove_temporary(disk, RECEIVED).map(|()| StateJobResult::Discarded)
             }
+            StateJob::Digest(view) => Ok(match catch_panic(|| Ok(view.compute())) {
+                Ok(digest) => StateJobResult::Digested(digest),
+                Err(error) => StateJobResult::ViewFailed(error.to_string()),
+            }),
         }
     }
 }
@@ -89,13 +99,7 @@ impl StateJob {
 impl UnsavedState {
     fn save<D: Disk>(self, disk: &D) -> io::Result<StateJobResult> {
         let UnsavedState { applied, record, view, .. } = self;
-        let write = |out: &mut dyn io::Write| {
-            catch_unwind(AssertUnwindSafe(|| view.write_to(out))).unwrap_or_else(|panic| {
-                let text = panic.downcast_ref::<String>().map(String::as_str);
-                let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-                Err(io::Error::other(format!("it has panicked: {}", text.unwrap_or("no message"))))
-            })
-        };
+        let write = |out: &mut dyn io::Write| catch_panic(|| view.write_to(out));
         let failure = match SavedState::write(disk, applied, record, write) {
             Ok(state) => match state.publish(disk, UNFINISHED)? {
                 true => return Ok(StateJobResult::Saved(state)),
@@ -109,4 +113,12 @@ impl UnsavedState {
         remove_temporary(disk, UNFINISHED)?;
         Ok(failure)
     }
+}
+
+/// Runs the application's code, and turns its panic into an error.
+fn catch_panic<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+        let text = panic_text(&*panic).unwrap_or("no message");
+        Err(io::Error::other(format!("it has panicked: {text}")))
+    })
 }

@@ -21,9 +21,11 @@ use super::batches::is_checksum_due;
 use crate::machine::applied_state::{AppliedState, Membership, mix};
 use crate::machine::group_history::GroupHistory;
 use crate::machine::saved::SavedState;
-use crate::machine::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport};
+use crate::machine::snapshot::{
+    DigestView, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
+};
 use crate::machine::versions::Versions;
-use crate::machine::{ApplyResult, BatchEnd, StateMachine};
+use crate::machine::{ApplyResult, BatchEnd, NextTimer, StateMachine, is_timer};
 use crate::member::clients::proposals::entry_builder;
 
 /// What an applied entry means for the member itself: a new membership or cluster version.
@@ -32,11 +34,23 @@ pub(super) enum Change {
     Version(u16),
 }
 
+/// What the member knows about the state machine after each batch, besides the applied state.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::member) struct Progress {
+    /// The last entry that may have changed the state: a command, or the end of a snapshot.
+    pub(in crate::member) last_command: Index,
+    /// The last entry that was appended for a timer.
+    pub(in crate::member) last_timer: Index,
+    pub(in crate::member) next_timer: Option<NextTimer>,
+    pub(in crate::member) open_sessions: u64,
+}
+
 /// A state machine, with what the member tracks about the entries applied to it.
 pub(in crate::member) struct Applier<M: StateMachine> {
     machine: M,
     state: AppliedState,
     hashes: RecentHashes,
+    progress: Progress,
     /// A buffer for the results of a batch, kept to save allocations.
     results: Vec<ApplyResult<M::Reply>>,
     /// The last entry that is committed and durable in this member's log. The state machine may
@@ -55,7 +69,38 @@ impl<M: StateMachine> Applier<M> {
         let applied = state.applied.index;
         machine.log_durable(applied);
         let hashes = RecentHashes::new(applied, state.hash);
-        Applier { machine, state, hashes, results: Vec::new(), persistable: applied, hosted_group }
+        let (progress, results) = (Progress::default(), Vec::new());
+        let mut applier = Applier {
+            machine,
+            state,
+            hashes,
+            progress,
+            results,
+            persistable: applied,
+            hosted_group,
+        };
+        applier.state_replaced();
+        applier
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        self.progress
+    }
+
+    /// A view for the comparison of states. Equal digests then also mean equal replies.
+    pub(in crate::member) fn digest_view(&self) -> Option<DigestView> {
+        Some(self.machine.digest_view()?.including(self.state.hash))
+    }
+
+    fn state_replaced(&mut self) {
+        self.machine.versions_changed(self.state.versions());
+        self.progress.last_command = self.applied();
+        self.review_machine();
+    }
+
+    fn review_machine(&mut self) {
+        self.progress.next_timer = self.machine.next_timer(self.state.versions().commands);
+        self.progress.open_sessions = self.machine.open_sessions();
     }
 
     pub(in crate::member) fn machine(&self) -> &M {
@@ -150,7 +195,19 @@ impl<M: StateMachine> Applier<M> {
             changes = Some(apply_changes(state, entries, *hosted_group));
             BatchEnd { applied: state.applied.index, applied_state: state.encode() }
         });
-        changes.expect("the state machine's `apply_batch` calls `finish`")
+        let changes = changes.expect("the state machine's `apply_batch` calls `finish`");
+
+        if changes.iter().any(|change| matches!(change, Change::Version(_))) {
+            machine.versions_changed(state.versions());
+        }
+        if !commands.is_empty() {
+            self.progress.last_command = self.state.applied.index;
+        }
+        if let Some(timer) = entries.first().filter(|first| is_timer(first)) {
+            self.progress.last_timer = timer.log_id().index;
+        }
+        self.review_machine();
+        changes
     }
 
     /// Tells the state machine that the entries up to `index` are committed, and durable here.
@@ -210,6 +267,7 @@ impl<M: StateMachine> Applier<M> {
         self.state = state;
         self.persistable = self.persistable.max(last);
         self.machine.log_durable(self.persistable);
+        self.state_replaced();
     }
 }
 

@@ -6,15 +6,17 @@
 //! 2. No entry is applied after an entry that raises the cluster version above what this program
 //!    supports.
 //! 3. An entry at which the checksum is due begins a batch, so that all members checksum the same
-//!    state. So does the first entry of a history, of which the state machine is told before.
+//!    state. So does the first entry of a history, of which the state machine is told before,
+//!    and an entry for a timer.
 //! 4. An entry that splits or deletes a hosted group ends its batch. Nothing is applied after a
 //!    deletion, and after a split only once that is established.
+//! 5. A batch ends at an entry at which the state or the running hash is to be compared.
 
 use jangada_entry::{Entry, EntryType};
 use jangada_raft::Index;
 
-use crate::machine::StateMachine;
 use crate::machine::versions::supports;
+use crate::machine::{StateMachine, is_timer};
 use crate::member::Member;
 
 impl<M: StateMachine> Member<M> {
@@ -28,6 +30,7 @@ impl<M: StateMachine> Member<M> {
         {
             return applied; // invariant 4
         }
+        let commit = self.compared_at().map_or(commit, |index| index.clamp(applied, commit));
         match self.applier.commits_each_batch() || self.is_save_due() {
             true => commit.min(self.raft.durable_index()).max(applied),
             false => commit,
@@ -48,8 +51,12 @@ pub(super) fn batch_len<M: StateMachine>(entries: &[Entry]) -> usize {
     let len = entries.len().min(usize::try_from(until_checksum).unwrap_or(usize::MAX));
     let history = first.log_id().term.history();
     let len = entries[..len].partition_point(|entry| entry.log_id().term.history() == history);
-    let ends_batch = |entry: &Entry| {
-        matches!(entry.kind(), EntryType::Version | EntryType::Split | EntryType::Delete)
-    };
-    entries[..len].iter().position(ends_batch).map_or(len, |at| at + 1)
+    for (at, entry) in entries[..len].iter().enumerate() {
+        match entry.kind() {
+            EntryType::Version | EntryType::Split | EntryType::Delete => return at + 1,
+            EntryType::Command if at > 0 && is_timer(entry) => return at,
+            EntryType::Command | EntryType::NoOp | EntryType::Configuration => {}
+        }
+    }
+    len
 }

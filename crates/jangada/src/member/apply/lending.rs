@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use jangada_entry::{EntryBuilder, EntryType};
 use jangada_raft::Index;
 
-use super::applier::{Applier, RecentHashes};
+use super::applier::{Applier, Progress, RecentHashes};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
 use crate::machine::snapshot::SnapshotSupport;
@@ -79,6 +79,7 @@ pub(in crate::member) struct ApplierSlot<M: StateMachine> {
     location: Location<M>,
     offers: SnapshotSupport,
     commits_each_batch: bool,
+    compares_states: bool,
     has_worker: bool,
     /// The last entry that is committed and durable here. The state machine learns it with its next
     /// work at the latest.
@@ -86,7 +87,8 @@ pub(in crate::member) struct ApplierSlot<M: StateMachine> {
     /// The tasks that wait for the worker: at most one batch, one save, and one task for each
     /// snapshot transfer or backup.
     tasks: VecDeque<(&'static str, Task<M>)>,
-    /// Finished work, which waits for [`Event::MachineReturned`](crate::member::Event::MachineReturned).
+    /// Finished work, which waits for
+    /// [`Event::MachineReturned`](crate::member::Event::MachineReturned).
     returned: Option<MachineWork<M>>,
 }
 
@@ -101,6 +103,7 @@ struct Summary {
     since_us: u64,
     state: AppliedState,
     hashes: RecentHashes,
+    progress: Progress,
     durable_index: Index,
     is_write_delayed: bool,
 }
@@ -110,6 +113,7 @@ impl<M: StateMachine> ApplierSlot<M> {
         ApplierSlot {
             offers: applier.offers(),
             commits_each_batch: applier.machine().commits_each_batch(),
+            compares_states: applier.machine().compares_states(),
             persistable: applier.persistable(),
             location: Location::Here(Box::new(applier)),
             has_worker: false,
@@ -160,6 +164,17 @@ impl<M: StateMachine> ApplierSlot<M> {
 
     pub(in crate::member) fn applied(&self) -> Index {
         self.state().applied.index
+    }
+
+    pub(in crate::member) fn progress(&self) -> Progress {
+        match &self.location {
+            Location::Here(applier) => applier.progress(),
+            Location::Lent(summary) => summary.progress,
+        }
+    }
+
+    pub(in crate::member) fn compares_states(&self) -> bool {
+        self.compares_states
     }
 
     pub(in crate::member) fn recent_hashes(&self) -> &RecentHashes {
@@ -251,13 +266,13 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Gives the state machine away if there is work for it, or if `queries` that are
-    /// [ready](crate::member::Effect::ReadReady) wait for it. `None` without [`Member::use_worker`], and
-    /// while it is lent.
+    /// [ready](crate::member::Effect::ReadReady) wait for it. `None` without
+    /// [`Member::use_worker`], and while it is lent.
     ///
     /// On any thread, the driver runs its queries if the work [admits](MachineWork::admits_queries)
     /// them, and then [`MachineWork::run`]. It passes the work to [`Member::return_machine`].
     pub fn lend_machine(&mut self, queries: usize) -> Option<MachineWork<M>> {
-        let admits_queries = !self.is_installing() && !self.is_quarantined();
+        let admits_queries = !self.is_installing() && !self.refuses_requests();
         let slot = &mut self.applier;
         let Location::Here(applier) = &mut slot.location else { return None };
         let has_work = !slot.tasks.is_empty() || applier.persistable() < slot.persistable;
@@ -268,6 +283,7 @@ impl<M: StateMachine> Member<M> {
             since_us: self.now.monotonic_us,
             state: applier.state().clone(),
             hashes: applier.take_hashes(),
+            progress: applier.progress(),
             durable_index: applier.durable_index(),
             is_write_delayed: applier.is_write_delayed(),
         });
@@ -280,7 +296,8 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Takes the state machine back. The member acts on that with the
-    /// [`Event::MachineReturned`](crate::member::Event::MachineReturned) that the driver reports next.
+    /// [`Event::MachineReturned`](crate::member::Event::MachineReturned) that the driver reports
+    /// next.
     ///
     /// # Panics
     /// If the work has not run.

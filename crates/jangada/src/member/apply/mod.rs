@@ -10,17 +10,20 @@
 pub(super) mod applier;
 mod batches;
 pub(super) mod lending;
+pub(super) mod timer_entries;
 
 use std::collections::VecDeque;
 use std::task::{Poll, Waker};
 
-use jangada_entry::{Entry, ProposalId};
+use jangada_entry::{Entry, EntryType, ProposalId};
 use jangada_raft::{Index, RoleKind};
 
 use crate::machine::StateMachine;
+use crate::machine::versions::COMPARISONS_LEVEL;
+use crate::member::clients::proposals::{Submission, entry_builder};
 use crate::member::log::entry_cache::bytes_of;
 use crate::member::{Effect, LogRead, LogReader, Member, Now};
-use applier::{Applier, Change};
+use applier::{Applier, Change, Progress};
 use batches::batch_len;
 
 /// How long the member waits before it polls a stalled state machine again: about the time in which
@@ -143,6 +146,45 @@ impl<M: StateMachine> Member<M> {
         !waits && (self.applier.applied() < self.last_applicable() || self.delays_commands())
     }
 
+    /// Continues after applying has paused for a comparison.
+    pub(super) fn resume_applying(&mut self) {
+        self.applying.has_more |= self.needs_another_step();
+    }
+
+    /// On a leader: submits an entry for the state machine's timer, if that is due.
+    pub(super) fn tick_timer_entries(&mut self) {
+        let Some(progress) = self.timer_progress() else { return };
+        let (time_ms, now_us) = (self.time.estimate_ms(self.now), self.now.monotonic_us);
+        if self.timer_entries.take_due(&progress, time_ms, now_us) {
+            let version = self.applier.state().versions().commands;
+            let unnamed = ProposalId::default();
+            let builder = entry_builder(self.group, EntryType::Command, version, unnamed, &[]);
+            self.proposals.submissions.push(Submission::own(builder));
+        }
+    }
+
+    pub(super) fn timer_entry_us(&self) -> Option<u64> {
+        let progress = self.timer_progress()?;
+        self.timer_entries.next_us(
+            &progress,
+            self.time.estimate_ms(self.now),
+            self.now.monotonic_us,
+        )
+    }
+
+    /// The state machine's progress, if it has a timer that this member may fire.
+    fn timer_progress(&self) -> Option<Progress> {
+        let (progress, state) = (self.applier.progress(), self.applier.state());
+        let timer = progress.next_timer?;
+
+        // A new leader's state may lack commands that have cancelled the timer.
+        let is_current = self.leads() && state.applied.term == self.raft.term();
+        let versions = state.versions();
+        let is_supported =
+            COMPARISONS_LEVEL <= versions.feature_level && timer.version <= versions.commands;
+        (is_current && is_supported && !self.refuses_requests()).then_some(progress)
+    }
+
     /// Applies a batch from the entry cache. An inline state machine borrows the entries, since a
     /// clone costs two atomic operations.
     fn apply_cached(&mut self, from: Index, last: Index) {
@@ -219,7 +261,8 @@ impl<M: StateMachine> Member<M> {
         };
         self.with_machine("apply", task, |member, (mut replies, changes)| {
             // If the state was found to be wrong meanwhile, the commands are in doubt instead.
-            if !member.is_quarantined() {
+            member.check_replay();
+            if !member.refuses_requests() {
                 member.effects.append(&mut replies);
             }
             member.act_on_changes(changes);
@@ -241,6 +284,10 @@ impl<M: StateMachine> Member<M> {
 
     fn applied_inline(&mut self, bytes: u64, changes: Vec<Change>) {
         self.snapshots.saver.applied(bytes);
+        self.check_replay();
+        if self.refuses_requests() {
+            self.effects.retain(|effect| !matches!(effect, Effect::Reply { .. }));
+        }
         self.act_on_changes(changes);
         if !self.applying.prefetching.is_empty() {
             self.wait_for_machine();

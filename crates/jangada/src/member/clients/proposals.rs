@@ -118,6 +118,15 @@ const FORWARD_BYTES_MAX: u64 = 1 << 20;
 /// Deadlines are rounded up to multiples of this, so that a few dozen cover all commands in flight.
 pub(in crate::member) const DEADLINE_STEP_US: u64 = 250_000;
 
+/// Whether a leader has made this entry for itself, as a no-op or for a timer. No client waits for
+/// it, and it is never forwarded.
+fn is_leaders_own(builder: &EntryBuilder) -> bool {
+    let is_for_timer = builder.payload().is_empty()
+        && builder.kind() == EntryType::Command
+        && builder.proposal_id() == ProposalId::default();
+    builder.kind() == EntryType::NoOp || is_for_timer
+}
+
 fn proposal_of(builder: EntryBuilder) -> Proposal {
     let (kind, version, proposal_id) = (builder.kind(), builder.version(), builder.proposal_id());
     Proposal { kind, version, proposal_id, payload: builder.into_payload() }
@@ -261,6 +270,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     pub(in crate::member) fn tick_proposals(&mut self) {
+        self.tick_timer_entries();
         self.prepare_time();
         self.submit_held();
         self.raise_version();
@@ -292,7 +302,7 @@ impl<M: StateMachine> Member<M> {
     /// them.
     fn reject_if_unavailable(&mut self) {
         let leads = self.raft.role() == RoleKind::Leader;
-        let (reason, refusal) = if self.is_quarantined() {
+        let (reason, refusal) = if self.refuses_requests() {
             (ProposeError::Quarantined, ForwardRefusal::NotLeader)
         } else if leads && self.refuses_for_space() {
             (ProposeError::NoSpace, ForwardRefusal::NoSpace)
@@ -301,7 +311,7 @@ impl<M: StateMachine> Member<M> {
         };
         let submissions = std::mem::take(&mut self.proposals.submissions);
         let passes = |submission: &Submission| {
-            !self.is_quarantined() && self.applier.is_essential(&submission.builder)
+            !self.refuses_requests() && self.applier.is_essential(&submission.builder)
         };
         let (passed, refused) = submissions.into_iter().partition(passes);
         self.proposals.submissions = passed;
@@ -314,12 +324,17 @@ impl<M: StateMachine> Member<M> {
         let leads = |term: Term| soft_state.role == RoleKind::Leader && soft_state.term == term;
         let effects = &mut self.effects;
         self.proposals.submissions.retain(|submission| {
-            let fits = submission.term.is_none_or(leads);
-            if !fits {
-                let sequence = submission.builder.proposal_id().sequence;
-                effects.push(Effect::Reject { sequence, reason: ProposeError::NoLeader });
-            }
-            fits
+            let Some(term) = submission.term.filter(|term| !leads(*term)) else { return true };
+
+            // A member that has led in a term never does so again.
+            let reason = if term <= soft_state.term {
+                ProposeError::TermEnded
+            } else {
+                ProposeError::NoLeader
+            };
+            let sequence = submission.builder.proposal_id().sequence;
+            effects.push(Effect::Reject { sequence, reason });
+            false
         });
     }
 
@@ -374,7 +389,7 @@ impl<M: StateMachine> Member<M> {
         for Submission { builder, from, .. } in submissions {
             let ProposalId { boot_id, sequence } = builder.proposal_id();
             match from {
-                _ if is_group_change(builder.kind()) || builder.kind() == EntryType::NoOp => {}
+                _ if is_group_change(builder.kind()) || is_leaders_own(&builder) => {}
                 Some(peer) => refused_to.entry((peer, boot_id)).or_default().push(sequence),
                 None => self.effects.push(Effect::Reject { sequence, reason }),
             }
@@ -401,8 +416,7 @@ impl<M: StateMachine> Member<M> {
             }
             // No client waits for these either, and they are proposed again.
             let is_passed_on = from.is_none() && refused != RejectReason::Busy;
-            if builder.kind() == EntryType::NoOp || is_group_change(builder.kind()) && !is_passed_on
-            {
+            if is_leaders_own(&builder) || is_group_change(builder.kind()) && !is_passed_on {
                 continue;
             }
             let ProposalId { boot_id, sequence } = builder.proposal_id();

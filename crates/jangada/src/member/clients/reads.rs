@@ -23,7 +23,6 @@ use jangada_raft::{
 use super::requests::{Idempotent, LeaderRequests, Pending, earliest};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::mix;
-use crate::machine::versions::CONFIRMED_READS_LEVEL;
 use crate::member::{Effect, Member, Options};
 
 /// Identifies a batch of reads. The driver assigns it.
@@ -260,8 +259,7 @@ impl<M: StateMachine> Member<M> {
         }
 
         // The confirmation is taken now, after all reads of this request have begun.
-        let is_known = self.applier.state().versions().feature_level >= CONFIRMED_READS_LEVEL;
-        let confirmation = self.raft.confirmation().filter(|_| is_known && self.is_intact());
+        let confirmation = self.raft.confirmation().filter(|_| self.is_intact());
         let number = self.reads.ask(self.now.monotonic_us);
         self.send(leader, PeerMessage::ReadIndexRequest { number, confirmation });
     }
@@ -328,6 +326,7 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         let Some(applied) = self.readable() else { return };
+        let applied = self.replay.checked_up_to().map_or(applied, |checked| checked.min(applied));
         let run = |(_, batch)| self.effects.push(Effect::ReadReady(batch));
         self.reads.ready.take_each(|(index, _), _| *index <= applied, run);
     }

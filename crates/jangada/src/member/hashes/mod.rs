@@ -1,16 +1,32 @@
-//! Connects the member to the comparison of hashes, and carries out a quarantine.
+//! Keeps a member with a wrong state from serving.
+//!
+//! | module | concern |
+//! |---|---|
+//! | `comparisons`, `rounds` | the members compare their replies and states with one another |
+//! | `digests` | when the digest of the whole state is computed |
+//! | `replay` | a member compares its replies with those before its restart |
+//! | `standing` | what follows for a member: a quarantine, or a divergence |
+//!
+//! This file gives those machines their inputs, and carries out their outputs.
 
 pub(super) mod comparisons;
+mod digests;
+pub(super) mod replay;
 mod rounds;
+mod standing;
 
-use jangada_net::ForwardRefusal;
+use jangada_net::{AdminRequest, Comparison, ForwardRefusal, PeerMessage, Ruling, Subject};
 use jangada_raft::{Index, NodeId};
 
 use crate::machine::StateMachine;
-use crate::machine::snapshot::SnapshotSupport;
-use crate::member::log::metadata::Quarantine;
-use crate::member::{Effect, Member, ProposeError};
+use crate::machine::saved::jobs::StateJob;
+use crate::machine::snapshot::{SnapshotSupport, StateDigest};
+use crate::machine::versions::COMPARISONS_LEVEL;
+use crate::member::log::metadata::{Divergence, DivergenceCause, Quarantine};
+use crate::member::{Effect, GroupId, Member, ProposeError};
 use comparisons::{Facts, Hashes, Output};
+use replay::{Outcome, Writing};
+use standing::Change;
 
 /// The [`Facts`] of a member. A method would borrow the whole member, comparisons included.
 macro_rules! facts {
@@ -18,11 +34,14 @@ macro_rules! facts {
         Facts {
             id: $member.id,
             now_us: $member.now.monotonic_us,
-            is_hosted: $member.hosted.is_some(),
             raft: &$member.raft,
             timers: &$member.timers,
-            applied: $member.applier.applied(),
+            budgets: $member.hosted.as_ref().map(|hosted| &**hosted.shares().budgets()),
+            state: $member.applier.state(),
             hashes: $member.applier.recent_hashes(),
+            last_command: $member.applier.progress().last_command,
+            state_level: $member.applier.compares_states().then_some($member.levels.own),
+            awaits_repair: $member.is_quarantined() || $member.needs_snapshot(),
         }
     };
 }
@@ -34,8 +53,25 @@ impl<M: StateMachine> Member<M> {
         self.hashes.quarantine()
     }
 
+    /// Whether this member is quarantined or has diverged, so that it serves no clients.
+    #[must_use]
+    pub fn refuses_requests(&self) -> bool {
+        self.is_quarantined() || self.hashes.divergence().is_some()
+    }
+
     pub(super) fn is_quarantined(&self) -> bool {
         self.hashes.quarantine().is_some()
+    }
+
+    /// Whether the saved state and the log must stay as they are, because the present state may not
+    /// be the one that clients were shown. The earlier build can then still rebuild that.
+    pub(super) fn keeps_old_state(&self) -> bool {
+        self.replay.checked_up_to().is_some() || self.hashes.has_differing_replay()
+    }
+
+    /// The entry after which applying pauses for a comparison.
+    pub(super) fn compared_at(&self) -> Option<Index> {
+        [self.replay.pauses_at(), self.hashes.pauses_at()].into_iter().flatten().min()
     }
 
     /// On a leader: whether a peer has applied what this member had applied a moment ago.
@@ -55,57 +91,215 @@ impl<M: StateMachine> Member<M> {
         self.step_hashes(|hashes, facts| hashes.answered(from, index, hash, facts));
     }
 
-    pub(super) fn hash_differs(&mut self, from: NodeId, index: Index, others: u64) {
-        if self.leader() == Some(from) {
-            self.step_hashes(|hashes, facts| hashes.differs(index, others, facts));
-        }
+    pub(super) fn hash_differs(&mut self, from: NodeId, index: Index, hash: u64) {
+        let (subject, ruling) = (Subject::Replies, Ruling::Majority(hash));
+        self.comparison_received(from, Comparison::Verdict { subject, index, ruling });
+    }
+
+    pub(super) fn comparison_received(&mut self, from: NodeId, message: Comparison) {
+        self.step_hashes(|hashes, facts| hashes.received(from, message, facts));
+    }
+
+    pub(super) fn state_digested(&mut self, state: StateDigest) {
+        self.step_hashes(|hashes, facts| hashes.digested(state, facts));
     }
 
     pub(super) fn tick_hashes(&mut self) {
-        self.step_hashes(Hashes::answer_requests);
+        self.step_hashes(|hashes, facts| {
+            hashes.answer_requests(facts);
+            hashes.tick(facts);
+        });
         let patience_us = 2 * self.options.election_timeout_us;
         if let Some(input) = self.hashes.resign(patience_us, &facts!(self)) {
             self.input(input);
         }
-        self.step_hashes(Hashes::tick);
+        self.take_digest_view();
     }
 
-    /// Resumes a quarantine after a restart, because the persisted state may be wrong. The
-    /// exception is a state that is rebuilt from the beginning of the log: its hashes are compared
-    /// again as it grows.
-    pub(super) fn resume_quarantine(&mut self, quarantine: Quarantine) {
-        if self.applier.offers() == SnapshotSupport::None && self.applier.applied() == Index(0) {
-            return self.queue_metadata();
+    fn take_digest_view(&mut self) {
+        if self.hashes.pauses_at().is_none() || self.applier.is_busy() || self.is_paused() {
+            return;
         }
-        self.hashes.resume_quarantine(quarantine);
-        self.request_repair();
+        if self.hashes.begin_digest(self.applier.applied()) {
+            self.with_machine(
+                "view",
+                |applier| applier.digest_view(),
+                |member, view| {
+                    let view = view.expect("a state machine that compares states has a view");
+                    member.effects.push(Effect::StateJob(StateJob::Digest(view)));
+                },
+            );
+            self.resume_applying();
+        }
+    }
+
+    /// Resumes the standing of the last run, because the persisted state may be wrong.
+    pub(super) fn resume_standing(
+        &mut self,
+        mut quarantine: Option<Quarantine>,
+        mut divergence: Option<Divergence>,
+    ) {
+        let stored = (quarantine, divergence);
+        let (offers, applied) = (self.applier.offers(), self.applier.applied());
+
+        // A state that is rebuilt from the beginning of the log is compared again as it grows.
+        if offers == SnapshotSupport::None && applied == Index(0) {
+            quarantine = None;
+        }
+        // A replay that differs is never saved, so a saved state at its mark is a peer's.
+        let is_past_mark = self.replay.mark().is_some_and(|mark| mark.log_id.index <= applied);
+        if offers == SnapshotSupport::Whole && is_past_mark {
+            self.replay.forget();
+            divergence.take_if(|divergence| divergence.cause == DivergenceCause::Replay);
+        }
+
+        self.hashes.resume(quarantine, divergence);
+        if stored != (quarantine, divergence) {
+            self.queue_metadata();
+        }
+        if quarantine.is_some() {
+            self.request_repair();
+        }
+        self.check_replay();
+        self.resume_trust();
+    }
+
+    /// Reports the divergence with which the member starts, and follows the operator's choice.
+    fn resume_trust(&mut self) {
+        let divergence = self.hashes.divergence();
+        divergence.inspect(|divergence| self.report_divergence(*divergence));
+        let Some(trusted) = self.options.trusted_at else { return };
+        if divergence.is_some_and(|divergence| divergence.index == trusted) {
+            return self.hashes.trust();
+        }
+        tracing::warn!(
+            index = trusted.0,
+            "this member has not diverged at the entry at which its state is to be trusted, so that \
+             setting has no effect; remove it"
+        );
     }
 
     pub(super) fn replaced_by_snapshot(&mut self) {
-        let was_quarantined = self.is_quarantined();
+        let has_changed = self.refuses_requests() || self.replay.mark().is_some();
         self.hashes.state_replaced();
-        if was_quarantined {
+        self.replay.forget();
+        if has_changed {
+            self.queue_metadata();
+        }
+    }
+
+    /// Compares the replay with the mark, if it has just reached that.
+    pub(super) fn check_replay(&mut self) {
+        match self.replay.check(self.applier.state()) {
+            None => {}
+            Some(Outcome::Same) => {
+                if self.hashes.replay_agreed() {
+                    tracing::info!(group = self.group_name(), "the replay is as before again");
+                    self.queue_metadata();
+                }
+            }
+            Some(Outcome::Differs { first, last }) => {
+                tracing::error!(
+                    group = self.group_name(),
+                    first = first.0,
+                    last = last.0,
+                    "this build gives other replies to entries from `first` to `last` than the \
+                     member gave before its restart; it keeps its log and its saved state, and \
+                     serves nothing until a majority has repaired it; start the earlier build and \
+                     stop it in an orderly way, or accept the change with `Handle::trust_state`"
+                );
+                self.hashes.replay_differed(last);
+                self.stop_serving();
+            }
+        }
+    }
+
+    /// Lets the next batch of the log record the running hash. Call it while no batch is in flight.
+    pub(super) fn mark_replay(&mut self) {
+        let state = self.applier.state();
+        let is_supported = state.versions().feature_level >= COMPARISONS_LEVEL;
+        if !is_supported || self.hashes.has_differing_replay() || self.is_quarantined() {
+            return self.replay.postpone();
+        }
+        let now_us = self.now.monotonic_us;
+        let writing = if self.log.writer.is_busy() || self.closing.is_some() {
+            Writing::Due
+        } else {
+            let latest_us = self.timers.tick_from(now_us + self.options.heartbeat_interval_us);
+            Writing::Idle { now_us, latest_us }
+        };
+        if self.replay.advance(state, self.applier.progress().last_command, writing) {
             self.queue_metadata();
         }
     }
 
     /// Gives the comparisons one input, and carries out their outputs.
     fn step_hashes(&mut self, input: impl FnOnce(&mut Hashes, &Facts<'_>)) {
-        input(&mut self.hashes, &facts!(self));
+        let facts = facts!(self);
+        input(&mut self.hashes, &facts);
         while let Some(output) = self.hashes.next_output() {
             match output {
                 Output::Send { to, message } => self.send(to, message),
+                Output::Changed(change) => self.standing_changed(change),
                 Output::Split { index, hashes } => {
                     self.effects.push(Effect::HashesDiffer { index, hashes });
                 }
-                Output::Quarantined(quarantine) => {
-                    self.request_repair();
-                    self.effects.push(Effect::Quarantined(quarantine));
-                    self.stop_serving();
-                    self.queue_metadata();
-                }
+                Output::Lead => self.ask_for_leadership(),
             }
         }
+    }
+
+    fn standing_changed(&mut self, change: Change) {
+        match change {
+            Change::Quarantined(quarantine) => {
+                self.request_repair();
+                self.effects.push(Effect::Quarantined(quarantine));
+                self.stop_serving();
+            }
+            Change::Diverged(divergence) => {
+                self.report_divergence(divergence);
+                self.stop_serving();
+            }
+            Change::Overruled if self.needs_snapshot() => {}
+            Change::Overruled => {
+                tracing::warn!(
+                    group = self.group_name(),
+                    "the operator has chosen the leader's state, which now replaces this member's"
+                );
+                self.request_repair();
+                self.stop_serving();
+            }
+            Change::Confirmed(divergence) => {
+                tracing::info!(group = self.group_name(), "this member's state counts again");
+                if divergence.cause == DivergenceCause::Replay {
+                    self.replay.forget();
+                }
+                self.queue_metadata();
+            }
+        }
+    }
+
+    fn report_divergence(&self, Divergence { index, cause }: Divergence) {
+        tracing::error!(
+            group = self.group_name(),
+            index = index.0,
+            ?cause,
+            "this member has diverged, and serves nothing until a majority agrees on a state; if \
+             all members run and none does, name the member whose state counts (in a server, start \
+             it with --trust-state and this index; in the library, call `Handle::trust_state`)"
+        );
+    }
+
+    /// The group's ID for a log line, unless it is the root group.
+    pub(super) fn group_name(&self) -> Option<String> {
+        self.is_hosted().then(|| GroupId(self.group).to_string())
+    }
+
+    /// Asks the leader to transfer leadership to this member. Nobody waits for the response.
+    fn ask_for_leadership(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        let request = AdminRequest::TransferLeadership(Some(self.id));
+        self.send(leader, PeerMessage::AdminRequest { boot_id: self.boot_id, number: 0, request });
     }
 
     /// Asks for a snapshot. Without snapshots, the next start rebuilds the state from the log.
@@ -115,12 +309,14 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Ends transfers, and rejects waiting reads and proposals. Those in flight become in doubt.
+    /// Ends transfers, rejects waiting reads and proposals, and records why. Proposals in flight
+    /// become in doubt.
     fn stop_serving(&mut self) {
         self.withdraw_snapshots();
         let held = self.proposals.take_held();
         self.refuse_all(held, ProposeError::Quarantined, ForwardRefusal::NotLeader);
         self.mark_in_doubt();
         self.refuse_reads();
+        self.queue_metadata();
     }
 }

@@ -4,168 +4,169 @@ use std::collections::{BTreeMap, VecDeque};
 
 use jangada_raft::{Configuration, Index, NodeId};
 
-/// Limits the comparisons that a leader keeps open. The oldest is dropped.
+/// Limits the comparisons that a leader keeps open. The oldest is dropped, so a member that lags by
+/// more is compared once it has caught up.
 const ROUNDS_MAX: usize = 64;
 
-/// How long the leader waits for missing responses: as long as a restarted member needs to catch
-/// up.
-const ROUND_US: u64 = 10_000_000;
+/// How long hashes may differ while missing answers could still make a majority. One of the members
+/// serves wrong data meanwhile, but a member that is merely late should not stop the others.
+const UNDECIDED_US_MAX: u64 = 2_000_000;
 
-/// One comparison by the leader: the hashes that the members have reported for an index.
-#[derive(Debug)]
-struct Round {
-    index: Index,
-    asked_us: u64,
-    answers: BTreeMap<NodeId, u64>,
-}
+/// The hashes that the members have reported for one index.
+pub(super) type Answers = BTreeMap<NodeId, u64>;
 
 /// The result of a comparison so far.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
-    /// Responses are missing, and no member is known to be wrong.
+    /// No hash has a majority yet.
     Open,
-    /// All members have reported the same hash.
-    Equal,
-    /// A majority has the hash `right`, and the members in `diverged` do not.
-    Diverged { right: u64, diverged: Vec<NodeId> },
-    /// The hashes differ, and the missing responses cannot give any of them a majority.
+    /// A majority of the voters has this hash.
+    Majority(u64),
+    /// The hashes differ, and the missing answers cannot give any of them a majority.
     Split,
 }
 
-/// A leader's open comparisons, oldest first.
+/// A leader's open comparisons of one subject.
 #[derive(Debug, Default)]
-pub(super) struct Rounds(VecDeque<Round>);
+pub(super) struct Rounds {
+    /// The answers by index, oldest first.
+    open: VecDeque<(Index, Answers)>,
+    /// The last index at which a majority has agreed.
+    decided: Index,
+    /// An index at which the answers differ, and until when they may stay without a majority.
+    undecided: Option<(Index, u64)>,
+}
 
 impl Rounds {
     /// Opens the comparison at `index`, unless it is open already.
-    pub(super) fn open(&mut self, index: Index, now_us: u64) {
+    pub(super) fn open(&mut self, index: Index) {
         if self.answers(index).is_some() {
             return;
         }
-        if self.0.len() == ROUNDS_MAX {
-            self.0.pop_front();
+        if self.open.len() == ROUNDS_MAX {
+            self.open.pop_front();
         }
-        self.0.push_back(Round { index, asked_us: now_us, answers: BTreeMap::new() });
+        self.open.push_back((index, Answers::new()));
     }
 
-    /// Records a member's hash, if the comparison at `index` is open.
-    pub(super) fn answer(&mut self, index: Index, from: NodeId, hash: u64) {
-        if let Some(round) = self.0.iter_mut().find(|round| round.index == index) {
-            round.answers.insert(from, hash);
-        }
+    pub(super) fn answers(&self, index: Index) -> Option<&Answers> {
+        self.open.iter().find(|(at, _)| *at == index).map(|(_, answers)| answers)
     }
 
-    pub(super) fn answers(&self, index: Index) -> Option<&BTreeMap<NodeId, u64>> {
-        self.0.iter().find(|round| round.index == index).map(|round| &round.answers)
+    pub(super) fn answers_mut(&mut self, index: Index) -> Option<&mut Answers> {
+        self.open.iter_mut().find(|(at, _)| *at == index).map(|(_, answers)| answers)
     }
 
-    /// The members that have not answered for `index`.
-    pub(super) fn silent(&self, index: Index, configuration: &Configuration) -> Vec<NodeId> {
-        let mut members = compared_members(configuration);
-        if let Some(answers) = self.answers(index) {
-            members.retain(|member| !answers.contains_key(member));
-        }
-        members
-    }
-
-    pub(super) fn verdict(&self, index: Index, configuration: &Configuration) -> Verdict {
+    /// Judges the answers at `index`. A split that a later majority has overtaken stays open.
+    pub(super) fn judge(&mut self, index: Index, voters: &[NodeId], now_us: u64) -> Verdict {
         let Some(answers) = self.answers(index) else { return Verdict::Open };
-        compare(answers, &configuration.voters, &compared_members(configuration))
+        let first = answers.values().next();
+        let differ = answers.values().any(|hash| Some(hash) != first);
+        let verdict = compare(answers, voters);
+        match verdict {
+            Verdict::Majority(_) => {
+                self.decided = self.decided.max(index);
+                self.undecided.take_if(|(undecided, _)| *undecided <= index);
+            }
+            _ if index < self.decided => return Verdict::Open,
+            Verdict::Open if differ => {
+                self.undecided.get_or_insert((index, now_us + UNDECIDED_US_MAX));
+            }
+            Verdict::Open | Verdict::Split => {}
+        }
+        verdict
     }
 
-    /// The oldest comparison, if its missing answers may never come.
-    pub(super) fn overdue(&self, now_us: u64) -> Option<Index> {
-        let oldest = self.0.front()?;
-        (oldest.asked_us + ROUND_US <= now_us).then_some(oldest.index)
+    /// Takes the index at which the answers have differed for too long.
+    pub(super) fn take_undecided(&mut self, now_us: u64) -> Option<Index> {
+        self.undecided.take_if(|(_, until_us)| *until_us <= now_us).map(|(index, _)| index)
     }
 
-    /// Whether the answers so far differ, and none has a majority.
-    pub(super) fn is_undecided(&self, index: Index, configuration: &Configuration) -> bool {
-        let mut hashes = self.answers(index).into_iter().flat_map(BTreeMap::values);
-        let first = hashes.next();
-        hashes.any(|hash| Some(hash) != first)
-            && self.verdict(index, configuration) == Verdict::Open
+    pub(super) fn next_us(&self) -> Option<u64> {
+        self.undecided.map(|(_, until_us)| until_us)
     }
 
     pub(super) fn close_up_to(&mut self, index: Index) {
-        self.0.retain(|round| index < round.index);
+        self.open.retain(|(at, _)| index < *at);
+        self.undecided.take_if(|(undecided, _)| *undecided <= index);
     }
 
     pub(super) fn forget(&mut self, peer: NodeId) {
-        self.0.iter_mut().for_each(|round| _ = round.answers.remove(&peer));
+        self.open.iter_mut().for_each(|(_, answers)| _ = answers.remove(&peer));
     }
 }
 
 /// All members whose states must be equal.
-pub(super) fn compared_members(configuration: &Configuration) -> Vec<NodeId> {
-    configuration.voters.iter().chain(&configuration.learners).copied().collect()
+pub(super) fn compared_members(configuration: &Configuration) -> impl Iterator<Item = NodeId> {
+    configuration.voters.iter().chain(&configuration.learners).copied()
 }
 
-/// Judges the reported hashes (comparisons invariant 2). `members` are all members that were asked.
-fn compare(answers: &BTreeMap<NodeId, u64>, voters: &[NodeId], members: &[NodeId]) -> Verdict {
-    let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
-    for voter in voters {
-        if let Some(hash) = answers.get(voter) {
-            *counts.entry(*hash).or_default() += 1;
-        }
-    }
+/// Counts the voters' hashes (comparisons invariant 2).
+fn compare(answers: &Answers, voters: &[NodeId]) -> Verdict {
+    let votes = || voters.iter().filter_map(|voter| answers.get(voter));
+    let counted = votes().map(|hash| (votes().filter(|other| *other == hash).count(), *hash));
+    let Some((count, hash)) = counted.max() else { return Verdict::Open };
+
     let majority = voters.len() / 2 + 1;
-    let most = counts.iter().max_by_key(|(_, count)| **count).map(|(hash, count)| (*hash, *count));
-    let Some((right, count)) = most else { return Verdict::Open };
     if count >= majority {
-        let diverged: Vec<_> =
-            answers.iter().filter(|(_, hash)| **hash != right).map(|(id, _)| *id).collect();
-        if !diverged.is_empty() {
-            return Verdict::Diverged { right, diverged };
-        }
-        let all = members.iter().all(|member| answers.contains_key(member));
-        return if all { Verdict::Equal } else { Verdict::Open };
+        return Verdict::Majority(hash);
     }
-    let silent = voters.iter().filter(|voter| !answers.contains_key(voter)).count();
-    match counts.len() > 1 && count + silent < majority {
-        true => Verdict::Split,
-        false => Verdict::Open,
-    }
+    let silent = voters.len() - votes().count();
+    if count + silent < majority { Verdict::Split } else { Verdict::Open }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ids(numbers: std::ops::RangeInclusive<u64>) -> Vec<NodeId> {
-        numbers.map(NodeId).collect()
+    fn ids(count: u64) -> Vec<NodeId> {
+        (1..=count).map(NodeId).collect()
     }
 
-    fn check(voters: u64, answers: &[(u64, u64)], expect: &Verdict) {
-        let answers = answers.iter().map(|(id, hash)| (NodeId(*id), *hash)).collect();
-        assert_eq!(&compare(&answers, &ids(1..=voters), &ids(1..=voters)), expect, "{answers:?}");
+    fn answers(hashes: &[u64]) -> Answers {
+        (1..).map(NodeId).zip(hashes.iter().copied()).collect()
     }
 
-    fn diverged(right: u64, diverged: &[u64]) -> Verdict {
-        Verdict::Diverged { right, diverged: diverged.iter().copied().map(NodeId).collect() }
-    }
-
-    #[test]
-    fn only_a_majority_of_voters_marks_a_member_as_diverged() {
-        check(3, &[(1, 7)], &Verdict::Open);
-        check(3, &[(1, 7), (2, 7)], &Verdict::Open);
-        check(3, &[(1, 7), (2, 7), (3, 7)], &Verdict::Equal);
-        check(3, &[(1, 7), (2, 8)], &Verdict::Open);
-        check(3, &[(1, 7), (2, 8), (3, 8)], &diverged(8, &[1]));
-        check(3, &[(1, 7), (2, 8), (3, 9)], &Verdict::Split);
-        check(2, &[(1, 7), (2, 8)], &Verdict::Split);
-        check(4, &[(1, 7), (2, 7), (3, 8), (4, 8)], &Verdict::Split);
-        check(5, &[(1, 7), (2, 7), (3, 8)], &Verdict::Open);
-        check(5, &[(1, 7), (2, 7), (3, 8), (4, 7)], &diverged(7, &[3]));
-        check(5, &[(1, 7), (2, 7), (3, 8), (4, 8), (5, 9)], &Verdict::Split);
-        check(1, &[(1, 7)], &Verdict::Equal);
+    #[track_caller]
+    fn check(voters: u64, hashes: &[u64], expected: Verdict) {
+        assert_eq!(compare(&answers(hashes), &ids(voters)), expected);
     }
 
     #[test]
-    fn a_learner_can_diverge_but_does_not_count_towards_the_majority() {
-        let answers = [(1, 7), (2, 7), (3, 8), (4, 8), (5, 8)];
-        let answers = answers.into_iter().map(|(id, hash)| (NodeId(id), hash)).collect();
-        let verdict = compare(&answers, &ids(1..=2), &ids(1..=5));
-        assert_eq!(verdict, diverged(7, &[3, 4, 5]));
+    fn only_a_majority_of_voters_decides() {
+        check(1, &[7], Verdict::Majority(7));
+        check(2, &[7, 8], Verdict::Split);
+        check(3, &[7], Verdict::Open);
+        check(3, &[7, 7], Verdict::Majority(7));
+        check(3, &[7, 8], Verdict::Open);
+        check(3, &[7, 8, 8], Verdict::Majority(8));
+        check(3, &[7, 8, 9], Verdict::Split);
+        check(4, &[7, 7, 8, 8], Verdict::Split);
+        check(5, &[7, 7, 8], Verdict::Open);
+        check(5, &[7, 7, 8, 7], Verdict::Majority(7));
+        check(5, &[7, 7, 8, 8, 9], Verdict::Split);
+    }
+
+    #[test]
+    fn learners_do_not_count_towards_the_majority() {
+        check(2, &[7, 7, 8, 8, 8], Verdict::Majority(7));
+    }
+
+    #[test]
+    fn a_difference_is_undecided_only_until_a_later_majority() {
+        let mut rounds = Rounds::default();
+        let answer = |rounds: &mut Rounds, index, hashes: &[u64]| {
+            rounds.open(Index(index));
+            *rounds.answers_mut(Index(index)).unwrap() = answers(hashes);
+            rounds.judge(Index(index), &ids(3), 0)
+        };
+        answer(&mut rounds, 5, &[7, 8]);
+        assert_eq!(rounds.take_undecided(UNDECIDED_US_MAX - 1), None);
+        assert_eq!(rounds.take_undecided(UNDECIDED_US_MAX), Some(Index(5)));
+
+        answer(&mut rounds, 5, &[7, 8]);
+        answer(&mut rounds, 6, &[1, 2, 1]);
+        assert_eq!(answer(&mut rounds, 5, &[7, 8, 9]), Verdict::Open);
+        assert_eq!(rounds.take_undecided(u64::MAX), None);
     }
 }

@@ -49,6 +49,8 @@ pub struct Budgets {
     /// Until when the chunks that were sent so far use up the rate of snapshots, in monotonic
     /// microseconds. All event threads have the same clock.
     snapshots_until_us: AtomicU64,
+    /// The same for the comparisons of states.
+    comparisons_until_us: AtomicU64,
 }
 
 impl Budgets {
@@ -67,7 +69,14 @@ impl Budgets {
         ] {
             totals[resource as usize] = total;
         }
-        Budgets { totals, used: Default::default(), snapshots_until_us: AtomicU64::new(0) }
+        let (used, snapshots_until_us, comparisons_until_us) = Default::default();
+        Budgets { totals, used, snapshots_until_us, comparisons_until_us }
+    }
+
+    /// Returns when a comparison of states may begin, after which the next waits for `pause_us`.
+    pub(in crate::member) fn queue_comparison(&self, now_us: u64, pause_us: u64) -> u64 {
+        self.comparisons_until_us.fetch_max(now_us, Ordering::Relaxed);
+        self.comparisons_until_us.fetch_add(pause_us, Ordering::Relaxed)
     }
 
     /// Charges a chunk that uses the rate of snapshots for `duration_us`. Returns when its sender

@@ -45,6 +45,10 @@ pub(super) struct Hosted {
     upkeep: Upkeep,
 }
 
+/// The commit index, the version of the connections, whether the member can serve, and whether it
+/// has lost contact.
+type Published = (Index, u64, bool, bool);
+
 /// What the last upkeep has found.
 #[derive(Debug, Default)]
 struct Upkeep {
@@ -102,8 +106,8 @@ impl Hosted {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// Starts a member of a hosted group. It ignores [`Options::stall_abort_us`](crate::raw::Options), because the host
-    /// watches the log.
+    /// Starts a member of a hosted group. It ignores
+    /// [`Options::stall_abort_us`](crate::raw::Options), because the host watches the log.
     ///
     /// # Errors
     /// As [`Member::new`], or if the state machine has applied the group's deletion.
@@ -366,19 +370,24 @@ impl<M: StateMachine> Member<M> {
             && self.transfers.next_us().is_none()
             && self.members.is_at_rest()
             && self.raft.recovering().is_none()
-            && !self.is_quarantined()
+            && !self.refuses_requests()
             && !self.is_save_due()
             && !self.disk.is_full()
     }
 
     /// The parts of the status that a quiet step can change, and that only a full step publishes.
-    fn published(&self) -> (Index, u64, bool) {
-        (self.raft.commit_index(), self.connections.version(), self.availability.can_serve)
+    fn published(&self) -> Published {
+        (
+            self.raft.commit_index(),
+            self.connections.version(),
+            self.availability.can_serve,
+            self.has_lost_contact(),
+        )
     }
 
     /// Whether a quiet step has had no result but messages. `before` is what was
     /// [published](Member::published) at its beginning.
-    fn has_only_sent(&self, before: (Index, u64, bool)) -> bool {
+    fn has_only_sent(&self, before: Published) -> bool {
         before == self.published()
             && !self.log.writer.is_busy()
             && self.replication.credits.is_empty()

@@ -57,8 +57,8 @@ pub(in crate::member) fn is_group_change(kind: EntryType) -> bool {
 
 impl<M: StateMachine> Member<M> {
     /// The split that keeps this member of the old group from applying entries, until it receives
-    /// [`GroupEvent::SplitEstablished`](crate::member::GroupEvent::SplitEstablished). Meanwhile it sends a
-    /// snapshot to its own ID, which is meant for the new group's member on this host.
+    /// [`GroupEvent::SplitEstablished`](crate::member::GroupEvent::SplitEstablished). Meanwhile it
+    /// sends a snapshot to its own ID, which is meant for the new group's member on this host.
     #[must_use]
     pub fn awaited_split(&self) -> Option<AwaitedSplit> {
         let (hosted, state) = (self.hosted.as_ref()?, self.applier.state());

@@ -4,8 +4,8 @@
 //! dropped. Its clients would then wait until their sessions expire. So a member *can serve* only
 //! while two things hold:
 //!
-//! - It is in contact (`time/pings.rs`) with its leader, or as the leader with a quorum. It may lack
-//!   that for four election timeouts, which covers an ordinary change of leader.
+//! - It is in contact (`time/pings.rs`) with its leader, or as the leader with a quorum. It may
+//!   lack that for four election timeouts, which covers an ordinary change of leader.
 //! - It applies entries in time: what the leader has applied, and each further entry of its own
 //!   log, within the time that a request waits.
 //!
@@ -131,7 +131,7 @@ impl<M: StateMachine> Member<M> {
         let can_serve = self.availability.contact_us.is_some()
             && !self.has_lost_contact()
             && !self.availability.is_behind
-            && !self.is_quarantined()
+            && !self.refuses_requests()
             && !self.needs_snapshot();
         if std::mem::replace(&mut self.availability.can_serve, can_serve) != can_serve {
             self.report_availability();
@@ -186,7 +186,7 @@ impl<M: StateMachine> Member<M> {
     fn count_lease_time(&mut self, gap_us: u64, has_contact: bool) {
         let timeout_us = self.options.election_timeout_us;
         let is_stuck = self.availability.lag.is_some_and(|lag| lag.waited_us >= timeout_us);
-        let takes_renewals = has_contact && !is_stuck && !self.is_quarantined();
+        let takes_renewals = has_contact && !is_stuck && !self.refuses_requests();
 
         // The first gap of a term lies before the election.
         let Availability { led_us: Some(led_us), lease_time_us, .. } = &mut self.availability

@@ -41,6 +41,7 @@ impl<M: StateMachine> Member<M> {
         }
         if timer == Timer::Heartbeat {
             self.note_quorum_contact();
+            self.replication.measure_lags(&self.raft);
             self.claims.heartbeat(self.raft.commit_index());
         }
         self.input(Input::Timer(timer));
@@ -124,6 +125,7 @@ impl<M: StateMachine> Member<M> {
             && self.raft.configuration().voters.contains(&self.id)
             && self.raft.recovering().is_none()
             && !self.is_repairing()
+            && !self.refuses_requests()
             && !self.is_blocked()
             && !self.has_lost_contact()
             && !self.lacks_space()

@@ -2,23 +2,30 @@
 //!
 //! | bytes | content |
 //! |---|---|
-//! | 0..2 | version: 2 |
-//! | 2..4 | flags: bit 0, the member is quarantined; bit 1, it is rolled back |
+//! | 0..2 | version: 2, or 3 with a replay mark or a divergence |
+//! | 2..4 | flags: bit 0, the member is quarantined; bit 1, it is rolled back; bits 2 and 3, the cause of a divergence, from 1 |
 //! | 4..8 | the boot count that the next start must exceed |
 //! | 8..32 | the quarantine: index, own hash, hash of the majority; else zeros |
 //! | 32..34 | the number of starts that follow |
 //! | 34.. | the newest start of each peer, in order: member ID (8), boot count (4), boot ID (8) |
+//! | then, in version 3 | the replay mark: index, term, hash; the index of the divergence; else zeros |
 //! | then | the incarnation of each peer, in order: member ID (8), incarnation (8) |
 
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use jangada_net::handshake::Boot;
-use jangada_raft::{Index, NodeId};
+use jangada_raft::{Index, LogId, NodeId, Term};
 
 use crate::machine::applied_state::{MetadataError, PeerIncarnations, version_of};
 
 const VERSION: u16 = 2;
+
+/// The version with a [`ReplayMark`] and a [`Divergence`]. It needs cluster version 3.
+const MARKED_VERSION: u16 = 3;
+
+/// The position of the cause of a divergence within the flags.
+const CAUSE_SHIFT: u16 = 2;
 
 /// The flag for a quarantined member.
 const QUARANTINED: u16 = 1;
@@ -29,6 +36,10 @@ const ROLLED_BACK: u16 = 2;
 const HEAD_BYTES: usize = 34;
 /// The bytes of one peer's start.
 const BOOT_BYTES: usize = 20;
+/// The bytes of the replay mark and the index of a divergence.
+const MARK_BYTES: usize = 32;
+/// The bytes of marked metadata with four peers.
+const TYPICAL_BYTES: usize = 210;
 
 /// Why a member is quarantined.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -39,6 +50,35 @@ pub struct Quarantine {
     pub own: u64,
     /// The majority's hash there.
     pub others: u64,
+}
+
+/// The running hash that a member had at an entry. Its next start checks its replay against it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct ReplayMark {
+    /// The entry.
+    pub log_id: LogId,
+    /// The running hash as of that entry.
+    pub hash: u64,
+}
+
+/// Why a member serves nothing, although no majority has found its state to be wrong.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Divergence {
+    /// The entry at which the difference was found.
+    pub index: Index,
+    /// What differs.
+    pub cause: DivergenceCause,
+}
+
+/// What differs in a [`Divergence`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum DivergenceCause {
+    /// The member has applied entries again after a restart, with other replies than before.
+    Replay = 1,
+    /// The members' replies, and no majority agrees.
+    Replies = 2,
+    /// The members' states, and no majority agrees.
+    States = 3,
 }
 
 /// A member's private metadata.
@@ -55,6 +95,10 @@ pub struct MemberMetadata {
     pub boots_min: u32,
     /// The newest start of each peer.
     pub peer_boots: BTreeMap<NodeId, Boot>,
+    /// The running hash at the last command that the member has applied, or shortly before.
+    pub replay_mark: Option<ReplayMark>,
+    /// The divergence, which survives a restart.
+    pub divergence: Option<Divergence>,
 }
 
 impl MemberMetadata {
@@ -67,9 +111,11 @@ impl MemberMetadata {
         let flag = |is_set: bool, bit: u16| if is_set { bit } else { 0 };
         let flags =
             flag(self.quarantine.is_some(), QUARANTINED) | flag(self.is_rolled_back, ROLLED_BACK);
-        let mut bytes = BytesMut::new();
-        bytes.put_u16_le(VERSION);
-        bytes.put_u16_le(flags);
+        let cause = self.divergence.map_or(0, |divergence| divergence.cause as u16);
+        let is_marked = self.replay_mark.is_some() || self.divergence.is_some();
+        let mut bytes = BytesMut::with_capacity(TYPICAL_BYTES);
+        bytes.put_u16_le(if is_marked { MARKED_VERSION } else { VERSION });
+        bytes.put_u16_le(flags | cause << CAUSE_SHIFT);
         bytes.put_u32_le(self.boots_min);
         let quarantine = self
             .quarantine
@@ -80,6 +126,13 @@ impl MemberMetadata {
             bytes.put_u64_le(peer.0);
             bytes.put_u32_le(boot.count);
             bytes.put_u64_le(boot.boot_id);
+        }
+        if is_marked {
+            let mark = self.replay_mark.map_or([0; 3], |ReplayMark { log_id, hash }| {
+                [log_id.index.0, log_id.term.0, hash]
+            });
+            mark.into_iter().for_each(|word| bytes.put_u64_le(word));
+            bytes.put_u64_le(self.divergence.map_or(0, |divergence| divergence.index.0));
         }
         bytes.extend_from_slice(&self.peer_incarnations.encode());
         bytes.freeze()
@@ -94,7 +147,7 @@ impl MemberMetadata {
             return Ok(MemberMetadata::default());
         }
         let (version, _) = version_of(bytes)?;
-        if version != VERSION {
+        if version != VERSION && version != MARKED_VERSION {
             return Err(MetadataError::Version(version));
         }
         let truncated = MetadataError::Length(bytes.len());
@@ -103,7 +156,16 @@ impl MemberMetadata {
         let (flags, boots_min) = (head.get_u16_le(), head.get_u32_le());
         let (index, own, others) = (Index(head.get_u64_le()), head.get_u64_le(), head.get_u64_le());
         let split = rest.split_at_checked(usize::from(head.get_u16_le()) * BOOT_BYTES);
-        let (mut boots, incarnations) = split.ok_or(truncated)?;
+        let (mut boots, rest) = split.ok_or(truncated)?;
+        let (mut mark, incarnations) = match version {
+            MARKED_VERSION => rest.split_at_checked(MARK_BYTES).ok_or(truncated)?,
+            _ => (&[0; MARK_BYTES][..], rest),
+        };
+        let log_id = LogId { index: Index(mark.get_u64_le()), term: Term(mark.get_u64_le()) };
+        let (hash, diverged_at) = (mark.get_u64_le(), Index(mark.get_u64_le()));
+        let causes = [DivergenceCause::Replay, DivergenceCause::Replies, DivergenceCause::States];
+        let cause = causes.into_iter().find(|cause| *cause as u16 == flags >> CAUSE_SHIFT);
+
         let mut peer_boots = BTreeMap::new();
         while boots.has_remaining() {
             let peer = NodeId(boots.get_u64_le());
@@ -116,6 +178,8 @@ impl MemberMetadata {
             is_rolled_back: flags & ROLLED_BACK != 0,
             boots_min,
             peer_boots,
+            replay_mark: (log_id.index > Index(0)).then_some(ReplayMark { log_id, hash }),
+            divergence: cause.map(|cause| Divergence { index: diverged_at, cause }),
         };
         // This rejects unknown flags, and peers that are out of order.
         if metadata.encode() == bytes { Ok(metadata) } else { Err(MetadataError::Encoding) }
@@ -143,8 +207,24 @@ mod tests {
     }
 
     #[test]
+    fn only_a_mark_or_a_divergence_needs_version_3() {
+        let log_id = LogId { index: Index(9), term: Term(2) };
+        let mut metadata = MemberMetadata::default();
+        metadata.peer_incarnations.insert(NodeId(7), 99);
+        for replay_mark in [None, Some(ReplayMark { log_id, hash: 5 })] {
+            let states = Divergence { index: Index(8), cause: DivergenceCause::States };
+            for divergence in [None, Some(states)] {
+                let metadata = MemberMetadata { replay_mark, divergence, ..metadata.clone() };
+                let bytes = metadata.encode();
+                assert_eq!(bytes[0] == 3, replay_mark.is_some() || divergence.is_some());
+                assert_eq!(MemberMetadata::decode(&bytes), Ok(metadata));
+            }
+        }
+    }
+
+    #[test]
     fn metadata_of_an_unknown_version_is_rejected() {
-        assert_eq!(MemberMetadata::decode(&[3, 0]), Err(MetadataError::Version(3)));
+        assert_eq!(MemberMetadata::decode(&[4, 0]), Err(MetadataError::Version(4)));
     }
 
     #[test]

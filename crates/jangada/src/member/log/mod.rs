@@ -17,7 +17,7 @@ use crate::machine::snapshot::SnapshotSupport;
 use crate::member::clients::proposals::UNSETTLED_BYTES_MAX;
 use crate::member::hosted::budgets::Resource;
 use crate::member::log::entry_cache::EntryCache;
-use crate::member::{Effect, LogBatch, LogPurge, LogWritten, Member, Now};
+use crate::member::{Effect, LogPurge, LogWritten, Member, Now};
 use writer::Writer;
 
 /// How often the log is purged. Purging is cheap, and the log holds one interval of entries more
@@ -37,8 +37,10 @@ pub(super) struct OwnLog {
     pub(super) last_purged: LogId,
     /// When the next purge is due, in monotonic microseconds.
     pub(super) purge_due_us: u64,
-    /// The entry that the state machine should persist, because the shared log needs space.
+    /// The entry that the state machine should persist, for the shared log or the application.
     pub(super) persist_to: Option<Index>,
+    /// See [`Member::withhold_saved_entries`].
+    pub(super) withholds_saved_entries: bool,
 }
 
 impl OwnLog {
@@ -51,6 +53,7 @@ impl OwnLog {
             last_purged,
             purge_due_us: now.monotonic_us + PURGE_INTERVAL_US,
             persist_to: None,
+            withholds_saved_entries: false,
         }
     }
 
@@ -108,6 +111,10 @@ impl<M: StateMachine> Member<M> {
         if self.is_repair_command_in_flight() {
             return;
         }
+        // A log that is durable at once lies in memory, and is never replayed.
+        if M::GUARDS_REPLAY && !self.log.writes_at_once && !self.log.writer.is_writing() {
+            self.mark_replay();
+        }
         let (entry_cache, last) = (&self.log.entry_cache, self.log.entry_cache.last());
         let batch = self.log.writer.next(last, |after| {
             if after == last.index {
@@ -133,6 +140,7 @@ impl<M: StateMachine> Member<M> {
         self.input(Input::Persisted { write: written.number, last: written.last });
         // Later metadata gets its own batch, and its peers' messages wait for that one.
         if !self.log.writer.has_metadata() {
+            self.replay.recorded();
             self.advertise_boot_count();
             self.announce_running_count();
             for (peer, messages) in std::mem::take(&mut self.identities.deferred) {
@@ -146,8 +154,9 @@ impl<M: StateMachine> Member<M> {
     /// Records a purge. With a log in memory, the entries are freed at once, while they are still
     /// in the CPU cache.
     pub(super) fn log_purged(&mut self, log_id: LogId) {
-        // The shared log also purges unasked, and a snapshot may have overtaken its report.
-        if self.is_hosted() && log_id.index <= self.log.last_purged.index {
+        // The shared log also purges unasked, a snapshot may have overtaken its report, and the
+        // member may have withdrawn more entries than the log has released.
+        if log_id.index <= self.log.last_purged.index {
             return;
         }
         self.log.last_purged = log_id;
@@ -212,20 +221,25 @@ impl<M: StateMachine> Member<M> {
 
     /// Whether an inline state machine has applied entries that it may persist only after a write
     /// in flight. A quorum can commit an entry before this member's log holds it.
-    pub(crate) fn needs_flush(&self) -> bool {
+    pub(super) fn needs_flush(&self) -> bool {
         let is_ahead = self.raft.durable_index() < self.applier.applied();
         is_ahead && self.log.writer.is_writing() && !self.applier.has_worker()
     }
 
-    /// The step of a stopped member, which sends and applies nothing. Returns the next batch.
-    pub(crate) fn flush_log(&mut self, written: LogWritten) -> Option<LogBatch> {
-        self.log_written(written);
-        self.report_log_durable();
-        self.write_log();
-        self.effects.drain(..).find_map(|effect| match effect {
-            Effect::Write(batch) => Some(batch),
-            _ => None,
-        })
+    /// Saves the state for the application, which may then delete the code of old commands.
+    pub(super) fn save_on_demand(&mut self) {
+        self.log.withholds_saved_entries = true;
+        self.persist();
+    }
+
+    /// Makes a member with an empty log get a snapshot, if it would otherwise apply entries that
+    /// this program may no longer know. Returns whether entries were withdrawn for that.
+    pub(super) fn withhold_saved_entries(&mut self) -> bool {
+        let index = self.machine_durable();
+        let withholds = self.log.withholds_saved_entries && self.log.last_purged.index < index;
+        let Some(term) = self.raft.term_at(index).filter(|_| withholds) else { return false };
+        self.log_purged(LogId { index, term });
+        true
     }
 
     /// Has the applied state made durable, so that the entries up to it can be purged. A state in
@@ -261,7 +275,7 @@ impl<M: StateMachine> Member<M> {
     /// Purges up to the last index that the state machine has persisted. Without snapshots nothing
     /// is purged, since only the log can rebuild the state.
     pub(super) fn request_purge(&mut self) {
-        if self.applier.offers() == SnapshotSupport::None {
+        if self.applier.offers() == SnapshotSupport::None || self.keeps_old_state() {
             return;
         }
         let index = self.machine_durable();

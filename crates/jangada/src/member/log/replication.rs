@@ -4,10 +4,11 @@
 //! entries and a size, and this module fills the append and reports what it has sent.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use jangada_entry::Entry;
 use jangada_net::PeerMessage;
-use jangada_raft::{Index, Input, LogId, NodeId, SendCredit};
+use jangada_raft::{Index, Input, LogId, NodeId, Raft, SendCredit};
 
 use crate::machine::StateMachine;
 use crate::member::{Effect, LogRead, LogReader, Member};
@@ -69,6 +70,8 @@ pub(in crate::member) struct Replication {
     reads_in_flight: BTreeSet<NodeId>,
     /// The first entry being read for each peer that repairs its log.
     pub(super) repair_reads: BTreeMap<NodeId, LogId>,
+    /// See [`Status::lags`](crate::member::Status::lags).
+    pub(in crate::member) lags: Arc<BTreeMap<NodeId, u64>>,
 }
 
 impl Replication {
@@ -80,6 +83,19 @@ impl Replication {
     pub(in crate::member) fn forget_all(&mut self) {
         self.credits.clear();
         self.reading.clear();
+        self.lags = Arc::default();
+    }
+
+    /// On a leader: counts the committed entries that each follower lacks. The map is shared with
+    /// each status, so it is replaced only if it has changed.
+    pub(in crate::member) fn measure_lags(&mut self, raft: &Raft) {
+        let lag_of = |peer| Some(raft.commit_index().0.saturating_sub(raft.match_index(peer)?.0));
+        let followers = || raft.configuration().members().filter(|id| Some(*id) != raft.leader());
+        let is_known = |peer| self.lags.get(&peer).copied() == lag_of(peer);
+        if self.lags.keys().all(|peer| is_known(*peer)) && followers().all(is_known) {
+            return;
+        }
+        self.lags = Arc::new(followers().filter_map(|peer| Some((peer, lag_of(peer)?))).collect());
     }
 
     pub(in crate::member) fn next_us(&self) -> Option<u64> {
@@ -127,6 +143,10 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn send_credit(&mut self, credit: SendCredit) -> bool {
         if credit.range.is_empty() {
             self.send_append(&credit, Vec::new());
+            return false;
+        }
+        if credit.range.prev.index == Index(0) && self.withhold_saved_entries() {
+            self.input(Input::Unreachable(credit.peer));
             return false;
         }
         let first = credit.range.first();

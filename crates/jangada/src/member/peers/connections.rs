@@ -143,9 +143,9 @@ impl<M: StateMachine> Member<M> {
         if self.is_hosted() {
             // A snapshot may have hidden the removal of an earlier member on that host.
             self.connections.open.retain(|known, _| !is_replaced(*known, peer));
-            // The peer may have restarted, and rebuilt its state.
-            self.hashes.ask_again(peer);
         }
+        // The peer may have restarted, and rebuilt its state.
+        self.hashes.ask_again(peer);
         self.connections.up(peer, self.now.monotonic_us);
         self.send_ping(peer, true);
         self.send_running_count(peer);

@@ -248,7 +248,7 @@ impl<M: StateMachine> Member<M> {
         let mut peers = Peers {
             membership: self.applier.state().membership.clone(),
             membership_index: self.members.index,
-            version: self.applier.state().version,
+            version: self.applier.state().versions().encode(),
             ..Peers::default()
         };
         let departing =

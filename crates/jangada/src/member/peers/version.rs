@@ -61,7 +61,7 @@ impl<M: StateMachine> Member<M> {
     /// On a leader: proposes the highest version that all members support, if that is new.
     pub(in crate::member) fn raise_version(&mut self) {
         let cluster = self.applier.state().version;
-        if !self.leads() || supports(cluster, self.levels.own) {
+        if !self.leads() || supports(cluster, self.levels.own) || self.refuses_requests() {
             return;
         }
         let configuration = self.raft.configuration();

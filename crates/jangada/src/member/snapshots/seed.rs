@@ -73,7 +73,7 @@ impl<M: StateMachine> Member<M> {
         let is_accepted =
             self.snapshots.sender.get(&self.id).is_some_and(|sender| sender.is_accepted);
         let has_state = self.awaited_split().is_some() && !self.is_paused();
-        (has_state && !is_accepted && !self.is_quarantined()).then_some(seed.offer_us)
+        (has_state && !is_accepted && !self.refuses_requests()).then_some(seed.offer_us)
     }
 
     /// The new member has started, and has missed all earlier messages. The seed is offered again

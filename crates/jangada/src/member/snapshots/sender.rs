@@ -227,7 +227,7 @@ impl<M: StateMachine> Member<M> {
     /// Whether another transfer may begin (invariants 1 and 3).
     pub(in crate::member) fn may_offer(&self) -> bool {
         let transfers_max = if self.is_hosted() { 1 } else { TRANSFERS_MAX };
-        !self.is_quarantined() && self.transfers_in_flight() < transfers_max
+        !self.refuses_requests() && self.transfers_in_flight() < transfers_max
     }
 
     /// The transfers to other hosts, including abandoned ones whose views are still being read.

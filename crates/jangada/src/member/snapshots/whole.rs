@@ -7,6 +7,9 @@
 //! overwritten meanwhile, so it should last only as long as the local disk needs, and not as long
 //! as the slowest peer does.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use jangada_raft::Index;
 
 use super::receiver::Stage;
@@ -27,7 +30,7 @@ pub(in crate::member) struct SnapshotSaver {
     /// The saved state, unless there is none or it has turned out to be unreadable.
     pub(super) file: Option<SavedState>,
     /// The size of the saved state.
-    pub(super) state_bytes: u64,
+    pub(in crate::member) state_bytes: u64,
     /// The bytes of entries applied since the last save began.
     since_bytes: u64,
     /// While a save is in progress: what `since_bytes` was when it began.
@@ -38,6 +41,8 @@ pub(in crate::member) struct SnapshotSaver {
     uninstalled: Option<SavedState>,
     /// Whether the disk may hold a file with a part of a received snapshot.
     pub(super) has_stage: bool,
+    /// Set to end the save in progress, because the member stops without it.
+    is_abandoned: Arc<AtomicBool>,
 }
 
 impl SnapshotSaver {
@@ -49,6 +54,10 @@ impl SnapshotSaver {
 
     pub(in crate::member) fn applied(&mut self, bytes: u64) {
         self.since_bytes += bytes;
+    }
+
+    pub(in crate::member) fn abandon(&self) {
+        self.is_abandoned.store(true, Ordering::Relaxed);
     }
 
     fn replace_file(&mut self, state: SavedState) {
@@ -74,6 +83,7 @@ impl<M: StateMachine> Member<M> {
         self.applier.offers() == SnapshotSupport::Whole
             && saver.saving.is_none()
             && saver.retry_us.is_none()
+            && !self.keeps_old_state()
             && (saver.since_bytes >= self.options.save_after_bytes.max(saver.state_bytes)
                 || self.snapshots.awaits_saved_state()
                 || self.log.persist_to.is_some_and(|index| saver.saved < index))
@@ -108,14 +118,16 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    fn save(&mut self) {
+    pub(in crate::member) fn save(&mut self) {
         let is_awaited = self.snapshots.awaits_saved_state();
         let saver = &mut self.snapshots.saver;
         saver.saving = Some(std::mem::take(&mut saver.since_bytes));
+        let is_abandoned = Arc::clone(&saver.is_abandoned);
         self.with_machine(
             "view",
             |applier| (applier.applied(), applier.state().encode(), applier.machine().view()),
             move |member, (applied, record, view)| {
+                let view = view.abandoned_if(is_abandoned);
                 let state = UnsavedState { applied, record, view, is_awaited };
                 member.effects.push(Effect::StateJob(StateJob::Save(state)));
             },
@@ -170,10 +182,11 @@ impl<M: StateMachine> Member<M> {
                 (saver.uninstalled, saver.retry_us) = (Some(state), Some(retry_us));
             }
             StateJobResult::Discarded => {}
+            StateJobResult::Digested(state) => self.state_digested(state),
         }
     }
 
-    pub(super) fn is_saving(&self) -> bool {
+    pub(in crate::member) fn is_saving(&self) -> bool {
         self.snapshots.saver.saving.is_some()
     }
 }

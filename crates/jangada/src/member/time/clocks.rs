@@ -77,7 +77,8 @@ impl Clocks {
     }
 }
 
-/// Whether a clock with this [offset](crate::member::Status::clock_offset_ms) is too far off to count.
+/// Whether a clock with this [offset](crate::member::Status::clock_offset_ms) is too far off to
+/// count.
 pub(in crate::member) fn is_stray(offset_ms: i64) -> bool {
     offset_ms.unsigned_abs() > TOLERANCE_MS
 }

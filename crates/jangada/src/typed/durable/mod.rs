@@ -42,6 +42,7 @@ mod storage;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 pub use batch::{CommandBatch, MetadataRecord, MetadataRecords, WRAPPER_KEY};
 pub use observer::Step;
@@ -70,8 +71,8 @@ pub trait DurableStateMachine: Replicated + Sized {
     /// record is not stored.
     fn apply(&mut self, batch: CommandBatch<'_, Self>) -> Result<(), StorageError>;
 
-    /// Reads the keys and values of all stored [records](MetadataRecord), in any order. A new state machine
-    /// has none.
+    /// Reads the keys and values of all stored [records](MetadataRecord), in any order. A new state
+    /// machine has none.
     ///
     /// # Errors
     /// If the storage fails. The member stops.
@@ -100,6 +101,17 @@ pub trait DurableStateMachine: Replicated + Sized {
     /// If the bytes are invalid or the storage fails. The member keeps its present state.
     fn load(&mut self, _input: &mut dyn io::Read) -> Result<(), StorageError> {
         Err("the snapshot is a `DurableView::Stream`; implement `DurableStateMachine::load`".into())
+    }
+
+    /// See [`StateMachine::next_timer`](crate::StateMachine::next_timer).
+    ///
+    /// # Errors
+    /// If the storage fails. The member stops.
+    fn next_timer(
+        &self,
+        _command_version: u16,
+    ) -> Result<Option<(SystemTime, Self::Command)>, StorageError> {
+        Ok(None)
     }
 
     /// See [`StateMachine::checksum`](crate::StateMachine::checksum). Leave the records out.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use jangada_entry::HEADER_BYTES;
@@ -181,6 +182,10 @@ impl<D: DurableStateMachine> Storage<D> for OnDisk<D> {
     fn checksum(&self, command_version: u16) -> Option<u64> {
         self.opener.observer.notify(Step::Checksum);
         or_stop("checksum", self.state.machine.checksum(command_version))
+    }
+
+    fn next_timer(&self, command_version: u16) -> Option<(SystemTime, D::Command)> {
+        or_stop("next_timer", self.state.machine.next_timer(command_version))
     }
 
     fn snapshots(&self) -> SnapshotSupport {

@@ -10,6 +10,7 @@ use serde::de::value::SeqDeserializer;
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, Visitor};
 
 use super::read_back::{Thinning, Trail};
+use super::unread::{Suspects, Taken};
 use super::{COMMAND_DEPTH_MAX, Error, IS_HUMAN_READABLE, extension};
 
 /// Limits what is allocated for a text before its bytes arrive, since its length may be damaged.
@@ -51,25 +52,56 @@ enum Token {
     End,
 }
 
-/// Reads one value. Only the decoder of a state keeps its [`Trail`], so commands do not pay for it.
+impl Token {
+    /// Whether this alone shows a value that is not `None`, zero, `false` or empty. Texts count
+    /// when their bytes are read, because they may be names.
+    fn is_filled(self) -> bool {
+        match self {
+            Token::Null | Token::Text(_) | Token::Bytes(_) | Token::Map(_) | Token::End => false,
+            Token::Some | Token::U128 | Token::I128 => true,
+            Token::Bool(value) => value,
+            Token::Unsigned(number) => number != 0,
+            Token::Signed(number) => number != 0,
+            Token::F32(number) => number != 0.0,
+            Token::F64(number) => number != 0.0,
+            Token::Sequence(length) => length.is_some_and(|length| length > 0),
+        }
+    }
+}
+
+/// Reads one value. Only the decoder of a state keeps its [`Trail`] and its [`Suspects`], so
+/// commands do not pay for them.
 pub(super) struct Decoder<R, const IS_STATE: bool> {
     input: R,
     peeked: Option<Token>,
     depth_left: usize,
+    /// The type of the value that was begun last.
+    kind: &'static str,
+    /// Set once a value was skipped or buffered. In a state, it describes only the last one.
+    pub(super) taken: Option<Taken>,
     pub(super) trail: Trail,
+    pub(super) suspects: Suspects,
 }
 
 impl<R: BufRead> Decoder<R, false> {
     #[inline]
     pub(super) fn of_command(input: R) -> Self {
-        Decoder { input, peeked: None, depth_left: COMMAND_DEPTH_MAX, trail: Trail::new(None) }
+        Decoder::new(input, COMMAND_DEPTH_MAX, None, Suspects::default())
     }
 }
 
 impl<R: BufRead> Decoder<R, true> {
     /// A state may have any depth, because the commands that have built it are committed.
-    pub(super) fn of_state(input: R, thinning: Option<Thinning>) -> Self {
-        Decoder { input, peeked: None, depth_left: usize::MAX, trail: Trail::new(thinning) }
+    pub(super) fn of_state(input: R, thinning: Option<Thinning>, suspects: Suspects) -> Self {
+        Decoder::new(input, usize::MAX, thinning, suspects)
+    }
+}
+
+impl<R, const IS_STATE: bool> Decoder<R, IS_STATE> {
+    #[inline]
+    fn new(input: R, depth_left: usize, thinning: Option<Thinning>, suspects: Suspects) -> Self {
+        let trail = Trail::new(thinning);
+        Decoder { input, peeked: None, depth_left, kind: "", taken: None, trail, suspects }
     }
 }
 
@@ -89,7 +121,8 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Decoder<R, IS_STATE> {
         if !IS_STATE {
             return seed.deserialize(self);
         }
-        let entered = self.trail.enter(type_name::<S::Value>());
+        self.kind = type_name::<S::Value>();
+        let entered = self.trail.enter(self.kind);
         let value = seed.deserialize(&mut *self);
         self.trail.leave(entered, value.is_err());
         value
@@ -132,7 +165,7 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Decoder<R, IS_STATE> {
                 <$kind>::from_be_bytes(self.array()?)
             };
         }
-        Ok(match Marker::from_u8(read!(u8)) {
+        let token = match Marker::from_u8(read!(u8)) {
             Marker::Null => Token::Null,
             Marker::True => Token::Bool(true),
             Marker::False => Token::Bool(false),
@@ -162,7 +195,11 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Decoder<R, IS_STATE> {
             Marker::Map16 => Token::Map(Some(read!(u16).into())),
             Marker::Map32 => Token::Map(Some(read!(u32))),
             marker => self.extension(marker)?,
-        })
+        };
+        if IS_STATE {
+            self.suspects.filled += u64::from(token.is_filled());
+        }
+        Ok(token)
     }
 
     fn extension(&mut self, marker: Marker) -> Result<Token, Error> {
@@ -189,6 +226,9 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Decoder<R, IS_STATE> {
         let length = length as usize;
         self.count(length);
         if let Some(bytes) = self.input.fill_buf()?.get(..length) {
+            if IS_STATE {
+                self.suspects.text_read(bytes);
+            }
             let value = visit(bytes.into(), &mut self.trail);
             self.input.consume(length);
             return value;
@@ -198,7 +238,9 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Decoder<R, IS_STATE> {
         if !IS_STATE {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
-        visit(self.copy(length)?.into(), &mut self.trail)
+        let bytes = self.copy(length)?;
+        self.suspects.text_read(&bytes);
+        visit(bytes.into(), &mut self.trail)
     }
 
     fn copy(&mut self, length: usize) -> io::Result<Vec<u8>> {
@@ -218,7 +260,8 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Decoder<R, IS_STATE> {
         let depth_left = self.depth_left.checked_sub(1);
         self.depth_left = depth_left.ok_or_else(|| Error::invalid("it is nested too deeply"))?;
         let (start, path_bytes) = (Some(self.trail.position), self.trail.path.len());
-        let mut items = Items { decoder: self, left, start, path_bytes };
+        let (kind, key_start) = (self.kind, self.suspects.keys.len());
+        let mut items = Items { decoder: self, left, start, path_bytes, kind, key_start };
         let value = visit(&mut items).and_then(|value| match items.advance()? {
             true => Err(Error::invalid("it has more elements than its type")),
             false => Ok(value),
@@ -226,27 +269,10 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Decoder<R, IS_STATE> {
         self.depth_left += 1;
         value
     }
-}
 
-#[inline]
-fn text(bytes: &[u8]) -> Result<&str, Error> {
-    str::from_utf8(bytes).map_err(Error::invalid)
-}
-
-impl<'de, R: Input<'de>, const IS_STATE: bool> Deserializer<'de> for &mut Decoder<R, IS_STATE> {
-    type Error = Error;
-
-    serde::forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf
-        unit map ignored_any
-    }
-
-    fn is_human_readable(&self) -> bool {
-        IS_HUMAN_READABLE
-    }
-
+    /// Passes the next value to the visitor, whatever its type.
     #[inline]
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn visit<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value, Error> {
         match self.token()? {
             Token::Null => visitor.visit_unit(),
             Token::Some => self.items(Some(0), |items| visitor.visit_some(&mut *items.decoder)),
@@ -278,13 +304,51 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Deserializer<'de> for &mut Decode
             Token::End => Err(Error::invalid("a value is missing")),
         }
     }
+}
+
+#[inline]
+fn text(bytes: &[u8]) -> Result<&str, Error> {
+    str::from_utf8(bytes).map_err(Error::invalid)
+}
+
+// The bytes say which type a value has, so these methods need not.
+macro_rules! visit_by_token {
+    ($($method:ident)*) => { $(
+        #[inline]
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            self.visit(visitor)
+        }
+    )* };
+}
+
+impl<'de, R: Input<'de>, const IS_STATE: bool> Deserializer<'de> for &mut Decoder<R, IS_STATE> {
+    type Error = Error;
+
+    visit_by_token! {
+        deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
+        deserialize_i128 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
+        deserialize_u128 deserialize_f32 deserialize_f64 deserialize_char deserialize_str
+        deserialize_string deserialize_bytes deserialize_byte_buf deserialize_unit deserialize_map
+    }
+
+    fn is_human_readable(&self) -> bool {
+        IS_HUMAN_READABLE
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.visit(visitor).inspect(|_| self.taken = Some(Taken::Buffered))
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.visit(visitor).inspect(|_| self.taken = Some(Taken::Skipped))
+    }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         if self.takes(Token::Null)? {
             return visitor.visit_none();
         }
         match self.peek()? {
-            Token::Some => self.deserialize_any(visitor),
+            Token::Some => self.visit(visitor),
             _ => visitor.visit_some(self),
         }
     }
@@ -299,7 +363,7 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Deserializer<'de> for &mut Decode
 
     /// Also reads bytes, because some types write those and read a `Vec<u8>` or an array.
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let Token::Bytes(length) = self.peek()? else { return self.deserialize_any(visitor) };
+        let Token::Bytes(length) = self.peek()? else { return self.visit(visitor) };
         self.peeked = None;
         self.bytes(length, |bytes, _| {
             SeqDeserializer::new(bytes.iter().copied()).deserialize_seq(visitor)
@@ -325,7 +389,7 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Deserializer<'de> for &mut Decode
         self.deserialize_tuple(length, visitor)
     }
 
-    /// Ignores the fields that a later build has added.
+    /// Skips the fields that a later build has added.
     fn deserialize_unit_struct<V: Visitor<'de>>(
         self,
         _: &str,
@@ -346,7 +410,7 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Deserializer<'de> for &mut Decode
         if self.peek()? == Token::Null {
             self.peeked = Some(Token::Map(Some(0)));
         }
-        self.deserialize_any(visitor)
+        self.visit(visitor)
     }
 
     #[inline]
@@ -366,7 +430,7 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Deserializer<'de> for &mut Decode
 
     #[inline]
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let Token::Text(length) = self.peek()? else { return self.deserialize_any(visitor) };
+        let Token::Text(length) = self.peek()? else { return self.visit(visitor) };
         self.peeked = None;
         self.bytes(length, |bytes, trail| {
             let name = text(&bytes)?;
@@ -387,6 +451,10 @@ struct Items<'a, R, const IS_STATE: bool> {
     start: Option<u64>,
     /// The length of the path that leads to the collection.
     path_bytes: usize,
+    /// The type of the collection.
+    kind: &'static str,
+    /// Where the present key begins within [`Suspects::keys`].
+    key_start: usize,
 }
 
 impl<'de, R: Input<'de>, const IS_STATE: bool> Items<'_, R, IS_STATE> {
@@ -395,6 +463,8 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> Items<'_, R, IS_STATE> {
     fn advance(&mut self) -> Result<bool, Error> {
         if IS_STATE {
             self.decoder.trail.path.truncate(self.path_bytes);
+            self.decoder.suspects.keys.truncate(self.key_start);
+            self.decoder.taken = None;
         }
         match self.left {
             Some(0) => return Ok(false),
@@ -461,12 +531,33 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> de::MapAccess<'de> for Items<'_, 
     where
         S: DeserializeSeed<'de>,
     {
-        self.advance()?.then(|| seed.deserialize(&mut *self.decoder)).transpose()
+        if !self.advance()? {
+            return Ok(None);
+        }
+        self.decoder.suspects.is_in_key =
+            IS_STATE && matches!(self.decoder.peek()?, Token::Text(_));
+        let key = seed.deserialize(&mut *self.decoder);
+        self.decoder.suspects.is_in_key = false;
+        key.map(Some)
     }
 
     #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
-        self.decoder.value(seed)
+        let Items { decoder, kind, path_bytes, key_start, .. } = self;
+        if !IS_STATE {
+            return decoder.value(seed);
+        }
+        let Suspects { filled, is_dropped, .. } = decoder.suspects;
+        decoder.suspects.is_dropped |= decoder.suspects.drops(*key_start);
+        decoder.taken = None;
+        let value = decoder.value(seed)?;
+
+        let Decoder { suspects, trail, taken, .. } = &mut **decoder;
+        if let Some(taken) = taken.filter(|_| filled < suspects.filled && !suspects.is_dropped) {
+            suspects.note(taken, kind, &trail.path[..*path_bytes], *key_start);
+        }
+        suspects.is_dropped = is_dropped;
+        Ok(value)
     }
 
     fn next_entry<K, V>(&mut self) -> Result<Option<(K, V)>, Error>
@@ -512,10 +603,10 @@ impl<'de, R: Input<'de>, const IS_STATE: bool> de::VariantAccess<'de>
 {
     type Error = Error;
 
-    /// Ignores the fields that a later build has added.
+    /// Skips the fields that a later build has added.
     fn unit_variant(self) -> Result<(), Error> {
         match self.peek()? {
-            Token::Map(_) => IgnoredAny::deserialize(self).map(|IgnoredAny| ()),
+            Token::Map(_) => self.visit(IgnoredAny).map(|IgnoredAny| ()),
             _ => <()>::deserialize(self),
         }
     }

@@ -15,25 +15,32 @@
 //!
 //! A few [extensions](extension) cover what MessagePack lacks of serde's data model. But a type can
 //! still write what it does not read, so each command and each state is read back once
-//! (`docs/adr/041-readable-states.md`).
+//! (`docs/adr/041-readable-states.md`). And a later build may not know a field, so one that is
+//! [unread] is refused.
 
 mod decoder;
 mod encoder;
 mod read_back;
+mod rules;
 #[cfg(test)]
 mod tests;
+mod unread;
 
 use std::fmt::Display;
 use std::io::{self, BufReader, Write};
+use std::mem::discriminant;
 
 use bytes::{BufMut, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::member::ProposeError;
+use crate::typed::digest::digest;
 use decoder::Decoder;
 use encoder::Encoder;
 pub(crate) use read_back::write_state;
+pub(crate) use rules::StateRules;
+use unread::Suspects;
 
 /// The initial capacity for an encoded command, not counting the entry's header. A typical command
 /// fits, so encoding it allocates only once.
@@ -103,7 +110,7 @@ pub(crate) fn write(value: &impl Serialize, output: &mut impl Write) -> io::Resu
     value.serialize(Encoder::new(output)).map_err(|Error(error)| error)
 }
 
-/// Decodes a command or a stored reply.
+/// Decodes a value, and skips the fields that it lacks, as for a stored reply.
 #[inline]
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     Decoder::of_command(bytes).read_to_end()
@@ -127,11 +134,45 @@ pub fn decode_value<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     decode(bytes).map_err(|Error(error)| error)
 }
 
-/// Appends a command to an entry's buffer, and checks that it can be decoded again.
+/// Decodes a command. No value of a field may be lost, except those of `dropped_fields`.
 ///
-/// A committed command that cannot be decoded would stop every member, again after each restart.
-/// With serde's attributes it is easy to write a type that encodes but does not decode, so each
-/// proposal pays for one extra decoding.
+/// # Errors
+/// If the bytes are no such command, or have a field that it does not read.
+#[inline]
+pub fn decode_command<C: Serialize + DeserializeOwned>(
+    bytes: &[u8],
+    dropped_fields: &'static [&'static str],
+) -> io::Result<C> {
+    let mut decoder = Decoder::of_command(bytes);
+    let command = decoder.read_to_end().map_err(|Error(error)| error)?;
+    if decoder.taken.is_some() && !is_encoded_as(&command, bytes) {
+        let (_, suspects) = read::<C>(&mut &*bytes, Suspects::collecting(dropped_fields))?;
+        read::<C>(&mut &*encode_value(&command)?, suspects.clearing())?.1.verdict()?;
+    }
+    Ok(command)
+}
+
+/// Checks that the bytes which a command has written read back as that command.
+///
+/// A committed command that cannot be decoded would stop every member, again after each restart,
+/// and one that is decoded as another would do what nobody has asked for. With serde's attributes
+/// both are easy to write, so each proposal pays for one extra decoding and encoding.
+///
+/// # Errors
+/// If they do not.
+#[inline]
+pub fn check_command<C: Serialize + DeserializeOwned>(command: &C, bytes: &[u8]) -> io::Result<()> {
+    let read: C = decode_command(bytes, &[])?;
+    // Two variants of an untagged enum may have the same bytes, and two equal hash maps others.
+    if discriminant(&read) == discriminant(command)
+        && (is_encoded_as(&read, bytes) || digest(&read) == digest(command))
+    {
+        return Ok(());
+    }
+    Err(Error::invalid("it reads back as another value").0)
+}
+
+/// Appends a command to an entry's buffer, and [checks](check_command) it.
 #[inline]
 pub(crate) fn encode_command<C: Serialize + DeserializeOwned>(
     command: &C,
@@ -139,7 +180,33 @@ pub(crate) fn encode_command<C: Serialize + DeserializeOwned>(
 ) -> Result<(), ProposeError> {
     let start = buffer.len();
     write(command, &mut buffer.writer()).map_err(|error| unencodable::<C>(&error))?;
-    decode::<C>(&buffer[start..]).map(drop).map_err(|error| unencodable::<C>(&error))
+    check_command(command, &buffer[start..]).map_err(|error| unencodable::<C>(&error))
+}
+
+#[inline]
+fn is_encoded_as(value: &impl Serialize, bytes: &[u8]) -> bool {
+    let mut expected = Expected(bytes);
+    write(value, &mut expected).is_ok() && expected.0.is_empty()
+}
+
+/// Accepts only these bytes.
+struct Expected<'a>(&'a [u8]);
+
+impl Write for Expected<'_> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0 = self.0.strip_prefix(bytes).ok_or(io::ErrorKind::InvalidData)?;
+        Ok(())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Logs why a command of type `C` was refused, and returns the error for the caller. Serde's
@@ -152,9 +219,27 @@ fn unencodable<C>(error: &dyn std::error::Error) -> ProposeError {
 }
 
 /// Reads the one state that a stream holds. An error names the field at fault.
-pub(crate) fn read_state<T: DeserializeOwned>(input: &mut dyn io::Read) -> io::Result<T> {
-    let mut decoder = Decoder::of_state(buffered(input), None);
-    decoder.read_to_end().map_err(|error| decoder.trail.explain(&error))
+pub(crate) fn read_state<T>(input: &mut dyn io::Read, rules: StateRules) -> io::Result<T>
+where
+    T: Serialize + DeserializeOwned,
+{
+    let suspects = rules.dropped_fields.map(Suspects::collecting).unwrap_or_default();
+    let (state, suspects) = read(input, suspects)?;
+    if !suspects.is_empty() {
+        read_back::clear(&suspects, &state)?.verdict()?;
+    }
+    Ok(state)
+}
+
+/// Reads a value with its trail, and returns what has become of the suspects.
+#[inline(never)]
+fn read<T: DeserializeOwned>(
+    input: &mut dyn io::Read,
+    suspects: Suspects,
+) -> io::Result<(T, Suspects)> {
+    let mut decoder = Decoder::of_state(buffered(input), None, suspects);
+    let value = decoder.read_to_end().map_err(|error| decoder.trail.explain(&error))?;
+    Ok((value, decoder.suspects))
 }
 
 /// All states are read through this one type, so that the decoder is compiled only once for each.

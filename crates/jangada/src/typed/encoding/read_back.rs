@@ -1,10 +1,10 @@
-//! Reads a state back while it is written, without holding a second copy of a large one.
+//! Reads a state back while it is written.
 //!
 //! The log is purged behind a saved state, so a state that cannot be loaded would be lost. Only its
-//! own `Deserialize` can tell, and that builds the whole value. A state of up to
-//! [`WHOLE_BYTES_MAX`] is read whole, and must have the same [`digest`] as the original. A larger
-//! one is *thinned*: once a collection has [`KEPT_BYTES_MAX`], each further element is decoded and
-//! dropped at once. That shows that the state can be loaded, but not that it is the same.
+//! own `Deserialize` can tell, and that builds the whole value, which must have the same [`digest`]
+//! as the original. A program that cannot afford that copy sets a limit, beyond which the state is
+//! *thinned*: once a collection has [`KEPT_BYTES_MAX`], each further element is decoded and dropped
+//! at once. That shows that the state can be loaded, but not that it is the same.
 //!
 //! Some types notice that, such as a matrix that checks its size. An error of a value with a
 //! thinned part thus proves nothing. The state is then read again, with the values of that type
@@ -18,13 +18,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::decoder::Decoder;
+use super::unread::Suspects;
 use super::{Error, buffered, write};
 use crate::typed::digest::digest;
 use crate::typed::machine::STREAM_BUFFER_BYTES;
-
-/// The encoded bytes of a state before thinning begins. Their copy takes some hundred megabytes at
-/// most, for as long as the save lasts.
-const WHOLE_BYTES_MAX: u64 = 32 << 20;
 
 /// The encoded bytes of one collection that stay in memory. Small collections thus stay whole.
 pub(super) const KEPT_BYTES_MAX: u64 = 256 << 10;
@@ -52,29 +49,45 @@ enum Outcome {
 }
 
 /// Writes a state. Fails if this build could not load it again, and names the field at fault. Also
-/// fails if it would load another value.
-pub(crate) fn write_state<T>(state: &T, output: &mut dyn Write) -> io::Result<()>
-where
-    T: Serialize + DeserializeOwned,
-{
-    write_thinned_from(WHOLE_BYTES_MAX, state, output)
-}
-
-/// As [`write_state`], with another value for [`WHOLE_BYTES_MAX`].
-pub(super) fn write_thinned_from<T: Serialize + DeserializeOwned>(
-    from_position: u64,
+/// fails if it would load another value, unless it is thinned, which begins after
+/// `whole_bytes_max`.
+pub(crate) fn write_state<T: Serialize + DeserializeOwned>(
+    whole_bytes_max: u64,
     state: &T,
     output: &mut dyn Write,
 ) -> io::Result<()> {
+    match read_back(whole_bytes_max, state, output, &mut Suspects::default())? {
+        Some(read) if read != digest(state) => {
+            Err(disagreement::<T>("reads back as another value than it writes"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the suspects that a loaded state does not write again.
+pub(super) fn clear<T>(suspects: &Suspects, state: &T) -> io::Result<Suspects>
+where
+    T: Serialize + DeserializeOwned,
+{
+    let mut suspects = suspects.clearing();
+    read_back(0, state, &mut io::sink(), &mut suspects)?;
+    Ok(suspects)
+}
+
+/// Returns the digest of what was read back, unless that was thinned.
+fn read_back<T: Serialize + DeserializeOwned>(
+    from_position: u64,
+    state: &T,
+    output: &mut dyn Write,
+    suspects: &mut Suspects,
+) -> io::Result<Option<u64>> {
     let (mut output, mut thinning) =
         (Some(output), Thinning { from_position, ..Thinning::default() });
     loop {
-        match pass(state, output.take().unwrap_or(&mut io::sink()), &thinning)? {
+        match pass(state, output.take().unwrap_or(&mut io::sink()), &thinning, suspects)? {
             Outcome::Objected(kind) => thinning.whole_types.push(kind),
-            Outcome::Whole(read) if read != digest(state) => {
-                return Err(disagreement::<T>("reads back as another value than it writes"));
-            }
-            Outcome::Whole(_) | Outcome::Thinned => return Ok(()),
+            Outcome::Whole(read) => return Ok(Some(read)),
+            Outcome::Thinned => return Ok(None),
         }
     }
 }
@@ -84,11 +97,13 @@ fn pass<T: Serialize + DeserializeOwned>(
     state: &T,
     output: &mut dyn Write,
     thinning: &Thinning,
+    suspects: &mut Suspects,
 ) -> io::Result<Outcome> {
     let (copies, buffers) = mpsc::sync_channel(BUFFERS_AHEAD_MAX);
     std::thread::scope(|scope| {
         let reader = std::thread::Builder::new().name("jangada-verify".into());
-        let reader = reader.spawn_scoped(scope, || read::<T>(buffers, thinning.clone()))?;
+        let read = || read::<T>(buffers, thinning.clone(), suspects);
+        let reader = reader.spawn_scoped(scope, read)?;
         let mut tee = BufWriter::with_capacity(STREAM_BUFFER_BYTES, Tee { output, copies });
         let written = write(state, &mut tee).and_then(|()| tee.flush());
         drop(tee);
@@ -104,10 +119,14 @@ fn pass<T: Serialize + DeserializeOwned>(
 fn read<T: Serialize + DeserializeOwned>(
     buffers: Receiver<Vec<u8>>,
     thinning: Thinning,
+    suspects: &mut Suspects,
 ) -> io::Result<Outcome> {
     let mut input = Received { buffers, current: io::Cursor::default() };
-    let mut decoder = Decoder::of_state(buffered(&mut input), Some(thinning));
-    match (decoder.read_to_end::<T>(), &decoder.trail) {
+    let thinning = Some(thinning).filter(|thinning| thinning.from_position < u64::MAX);
+    let mut decoder = Decoder::of_state(buffered(&mut input), thinning, suspects.clearing());
+    let state = decoder.read_to_end::<T>();
+    *suspects = decoder.suspects;
+    match (state, &decoder.trail) {
         (Ok(state), Trail { dropped: 0, .. }) => Ok(Outcome::Whole(digest(&state))),
         (Ok(_), _) => Ok(Outcome::Thinned),
         (Err(_), Trail { culprit: Some(Culprit { kind, is_thinned: true }), .. }) => {

@@ -24,8 +24,8 @@ fn encoded(value: &impl Serialize) -> Vec<u8> {
     bytes
 }
 
-fn read_to_end<T: DeserializeOwned>(mut bytes: &[u8]) -> io::Result<T> {
-    read_state(&mut bytes)
+fn read_to_end<T: Serialize + DeserializeOwned>(mut bytes: &[u8]) -> io::Result<T> {
+    read_state(&mut bytes, StateRules::DEFAULT)
 }
 
 /// Logs and snapshots hold these bytes, so no update of a dependency may change them.
@@ -93,7 +93,7 @@ fn a_deeply_nested_state_is_read_again() {
 
 #[test]
 fn an_error_of_the_output_keeps_its_kind() {
-    let error = write_state(&add(), &mut &mut [0_u8; 4][..]).unwrap_err();
+    let error = write_state(u64::MAX, &add(), &mut &mut [0_u8; 4][..]).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::WriteZero);
 }
 
@@ -101,13 +101,13 @@ fn an_error_of_the_output_keeps_its_kind() {
 #[track_caller]
 fn check_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T) {
     let mut bytes = Vec::new();
-    read_back::write_thinned_from(0, value, &mut bytes).unwrap();
+    write_state(0, value, &mut bytes).unwrap();
     assert!(read_to_end::<T>(&bytes).unwrap() == *value, "{value:?}");
     assert!(decode::<T>(&bytes).unwrap() == *value, "{value:?}");
 }
 
 fn refusal<T: Serialize + DeserializeOwned>(state: &T) -> String {
-    read_back::write_thinned_from(0, state, &mut io::sink()).unwrap_err().to_string()
+    write_state(0, state, &mut io::sink()).unwrap_err().to_string()
 }
 
 #[derive(Clone, Serialize, Deserialize, PartialEq, Debug)]
@@ -229,10 +229,10 @@ fn a_state_that_reads_back_as_another_value_is_refused() {
         balance: u64,
     }
     let mut accounts = vec![Account { balance: 0 }; MANY / 4];
-    write_state(&accounts, &mut io::sink()).unwrap();
+    write_state(u64::MAX, &accounts, &mut io::sink()).unwrap();
 
     accounts.push(Account { balance: 1 });
-    let error = write_state(&accounts, &mut io::sink()).unwrap_err().to_string();
+    let error = write_state(u64::MAX, &accounts, &mut io::sink()).unwrap_err().to_string();
     assert!(error.contains("Account") && error.contains("another value"), "{error}");
 }
 
@@ -240,7 +240,7 @@ fn a_state_that_reads_back_as_another_value_is_refused() {
 fn the_order_of_maps_and_sets_is_no_difference() {
     let set = std::collections::HashSet::<u32>::from_iter(0..1000);
     let map = std::collections::HashMap::<_, _>::from_iter((0..100).map(|key| (key, set.clone())));
-    write_state(&map, &mut io::sink()).unwrap();
+    write_state(u64::MAX, &map, &mut io::sink()).unwrap();
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn reading_back_decodes_every_element_but_keeps_few() {
     }
     let rows = || (0..500).map(|key| (key, Counted::from("x".repeat(10_000))));
     let state = (rows().collect::<Vec<_>>(), rows().collect::<BTreeMap<_, _>>());
-    read_back::write_thinned_from(0, &state, &mut io::sink()).unwrap();
+    write_state(0, &state, &mut io::sink()).unwrap();
     assert_eq!(DECODED.load(Relaxed), 2000);
     assert!(ALIVE_MAX.load(Relaxed) < 1100, "{ALIVE_MAX:?}");
 }
@@ -296,4 +296,74 @@ fn a_command_may_borrow_a_text_and_read_bytes_as_an_array() {
         <&str>::deserialize(input)?.parse().map_err(serde::de::Error::custom)
     }
     assert_eq!(decode(&encoded(&("7", c"ab"))).ok(), Some((Parsed(7), *b"ab")));
+}
+
+#[test]
+fn a_command_that_reads_back_as_another_is_refused() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Untagged {
+        Delete { key: u8 },
+        Put { key: u8, value: u8 },
+        Get { key: u8 },
+    }
+    fn propose(command: &(impl Serialize + DeserializeOwned)) -> Result<(), ProposeError> {
+        encode_command(command, &mut BytesMut::new())
+    }
+    assert_eq!(propose(&Untagged::Delete { key: 1 }), Ok(()));
+    assert_eq!(propose(&Untagged::Get { key: 1 }), Err(ProposeError::Unencodable));
+    assert_eq!(propose(&[Untagged::Put { key: 1, value: 0 }]), Err(ProposeError::Unencodable));
+    assert_eq!(propose(&std::collections::HashSet::<u32>::from_iter(0..100)), Ok(()));
+}
+
+/// Reads `stored` as a command and as a state of type `T`, and returns the error of both.
+#[track_caller]
+fn loss<T: Serialize + DeserializeOwned>(
+    stored: &serde_json::Value,
+    dropped: &'static [&'static str],
+) -> Option<String> {
+    let bytes = encoded(stored);
+    let rules = StateRules { dropped_fields: Some(dropped), ..StateRules::DEFAULT };
+    let errors = [decode_command::<T>(&bytes, dropped), read_state(&mut &bytes[..], rules)];
+    let [command, state] = errors.map(|read| read.err().map(|error| error.to_string()));
+    assert_eq!(command, state);
+    state
+}
+
+#[test]
+fn a_stored_field_that_nothing_reads_is_named_unless_it_is_empty_or_dropped() {
+    use serde_json::json;
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Tagged {
+        Lock { value: u8 },
+    }
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    struct Lock {
+        #[serde(alias = "value")]
+        renamed: u8,
+    }
+    fn check<T: Serialize + DeserializeOwned>() {
+        let stored = |owner| json!({"value": [{"type": "Lock", "value": 1, "owner": owner}]});
+        let loss = |owner, dropped| loss::<Field<Vec<T>>>(&stored(owner), dropped);
+        for owner in [json!("ana"), json!([0]), json!({"name": true})] {
+            let error = loss(owner.clone(), &[]).unwrap();
+            assert!(error.contains("the field `value.owner` has a value"), "{error}");
+            assert_eq!(loss(owner, &["owner"]), None);
+        }
+        for owner in [json!(null), json!(0), json!(false), json!(""), json!([]), json!({"n": 0})] {
+            assert_eq!(loss(owner, &[]), None);
+        }
+    }
+    check::<Tagged>();
+    check::<Lock>();
+
+    let stored = json!({"value": 1, "owner": "ana"});
+    assert!(loss::<Flattened<u8>>(&stored, &[]).unwrap().contains("`owner`"));
+    assert!(
+        loss::<Command>(&json!({"Clear": {"all": true}}), &[]).unwrap().contains("`Clear.all`")
+    );
+    assert_eq!(loss::<serde_json::Value>(&stored, &[]), None);
 }

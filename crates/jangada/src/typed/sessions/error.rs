@@ -144,6 +144,7 @@ impl SessionError {
             ProposeError::Unencodable => SessionError::Unencodable,
             ProposeError::NoSpace => SessionError::NoSpace { in_doubt },
             ProposeError::NoLeader
+            | ProposeError::TermEnded
             | ProposeError::Busy
             | ProposeError::InDoubt
             | ProposeError::Quarantined
