@@ -83,7 +83,11 @@ fn a_diverged_state_machine_is_detected_and_repaired() {
 fn a_full_disk_rejects_no_write_at_other_members() {
     let rates = FaultRates::none().with(Fault::DiskFull, 10_000);
     let (mut raised, mut refused, mut faults) = (0, 0, FaultCounts::default());
-    for seed in 0..8 {
+    for seed in 0..64 {
+        // Few runs raise the alarm, so further seeds run until one has.
+        if seed >= 8 && raised > 0 {
+            break;
+        }
         let mut clients = Workload::new(WorkloadOptions::default());
         let (choices, options) = (Choices::of_seed(seed), options(rates.clone(), |_| {}));
         let report = run(StoreApplication, options, choices, 10_000_000, &mut clients)
@@ -108,7 +112,7 @@ fn disks_are_corrupted_during_membership_changes() {
         .with(Fault::BitFlipped, 300_000)
         .with(Fault::MachineErred, 3_000)
         .with(Fault::ProcessKilled, 10_000);
-    let (operator_actions, faults) = store(8, &options(rates, |_| {}));
+    let (operator_actions, faults) = store(12, &options(rates, |_| {}));
     assert!(operator_actions.changes > 4, "{operator_actions}");
     assert!(faults.of(Fault::SectorSpoiled) > 5, "{faults}");
 }
