@@ -226,6 +226,12 @@ pub fn keys_without_a_replica_are_reported_as_lost() -> Result<(), String> {
         let new = world.split(old)?;
         world.perform(A, |groups| groups.set_hosts(new, &[B, C]))?;
         let client = world.client_of_reported_cluster()?;
+        world.has_agents = true;
+        world.run_until("the directory lists the new range", &|world| {
+            world.servers[F].saved.ranges.contains_key(&new)
+                && world.servers[A].status(new).is_none()
+        })?;
+        world.has_agents = false;
         world.lose(&[B, C]);
         let health = world.complete(OUTSIDE, async move { client.health().await })?;
         let is_told = |problem: &String| problem.contains("has no replica on any host");

@@ -109,6 +109,8 @@ pub fn removed_member_does_not_end_the_wait_of_a_split() -> Result<(), String> {
         world.run_until("the entry after the split is committed", &|world| {
             world.raft(A, old, Raft::commit_index) > Some(split_at)
         })?;
+        // No append that was made before the split may still reach the removed member.
+        world.run_for(150_000)?;
         world.bring_up(C);
         world.await_split(C, old)?;
 

@@ -83,10 +83,18 @@ impl<M: StateMachine> Member<M> {
         self.applier.offers() == SnapshotSupport::Whole
             && saver.saving.is_none()
             && saver.retry_us.is_none()
-            && !self.keeps_old_state()
+            && (!self.keeps_old_state() || self.blocks_split())
             && (saver.since_bytes >= self.options.save_after_bytes.max(saver.state_bytes)
                 || self.snapshots.awaits_saved_state()
                 || self.log.persist_to.is_some_and(|index| saver.saved < index))
+    }
+
+    /// Whether a replay has come to a split that waits for this member's snapshot. The replay mark
+    /// may lie beyond the split, and is still checked there.
+    fn blocks_split(&self) -> bool {
+        self.awaited_split().is_some()
+            && self.snapshots.awaits_saved_state()
+            && !self.refuses_requests()
     }
 
     /// Whether a save is due and can begin. It must wait until the applied entries are committed
