@@ -6,7 +6,7 @@
 //!
 //! Three members run in this process, each with its state machine on a worker. They keep their logs
 //! in memory, or on disk with TCP between them. Each client proposes one command at a time to the
-//! leader.
+//! leader. The subject `typed read` makes linearizable reads instead.
 
 use std::future::Future;
 use std::net::TcpListener;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use jangada::raw::{self, ApplyResult, Entry};
-use jangada::{Context, Handle, IntoReplica, NodeId, ProposeError, StateMachine};
+use jangada::{Context, Handle, IntoReplica, NodeId, StateMachine};
 use jangada_bench::measure::{Arguments, Metric, Subject, Suite, cpu};
 use jangada_entry::EntryBuilder;
 use serde::{Deserialize, Serialize};
@@ -98,21 +98,31 @@ impl raw::StateMachine for ByteCounters {
 
 /// A client of either layer.
 trait Client: Clone + Send + 'static {
-    fn add(&self, counter: u8) -> impl Future<Output = Result<u64, ProposeError>> + Send;
+    /// Adds to a counter or reads it, and returns its value.
+    fn request(&self, counter: u8) -> impl Future<Output = Option<u64>> + Send;
 }
 
 impl Client for raw::Handle<ByteCounters> {
-    fn add(&self, counter: u8) -> impl Future<Output = Result<u64, ProposeError>> + Send {
+    async fn request(&self, counter: u8) -> Option<u64> {
         let mut entry = EntryBuilder::buffer(9);
         entry.extend_from_slice(&[counter]);
         entry.extend_from_slice(&1_u64.to_le_bytes());
-        self.propose_buffer(entry, 1)
+        self.propose_buffer(entry, 1).await.ok()
     }
 }
 
 impl Client for Handle<Counters> {
-    fn add(&self, counter: u8) -> impl Future<Output = Result<u64, ProposeError>> + Send {
-        self.propose(Command::Add { counter, amount: 1 })
+    async fn request(&self, counter: u8) -> Option<u64> {
+        self.propose(Command::Add { counter, amount: 1 }).await.ok()
+    }
+}
+
+#[derive(Clone)]
+struct Reader(Handle<Counters>);
+
+impl Client for Reader {
+    async fn request(&self, counter: u8) -> Option<u64> {
+        self.0.read(move |counters| counters.0[usize::from(counter)]).await.ok()
     }
 }
 
@@ -128,6 +138,9 @@ fn main() {
             }),
             Subject::new("typed", move |time| {
                 with_cluster(logs, replica, |leader| drive(Handle::from(leader), clients, time))
+            }),
+            Subject::new("typed read", move |time| {
+                with_cluster(logs, replica, |leader| drive(Reader(leader.into()), clients, time))
             }),
         ];
         suite.scenario(&format!("{scenario}, {clients} clients"), subjects);
@@ -176,7 +189,7 @@ fn drive(client: impl Client, clients: usize, time: Duration) -> Vec<Metric> {
         let count = completed.clone();
         let task = runtime.spawn(async move {
             while !is_over.load(Ordering::Relaxed) {
-                client.add((number % COUNTERS) as u8).await.expect("the leader stays");
+                client.request((number % COUNTERS) as u8).await.expect("the leader stays");
                 count.fetch_add(1, Ordering::Relaxed);
             }
         });

@@ -32,7 +32,7 @@ pub use crate::machine::group_history::{GroupHistory, LastSplit, PendingSplit};
 pub use crate::machine::saved::SavedState;
 pub use crate::machine::saved::jobs::{StateJob, StateJobResult, UnsavedState};
 pub use crate::machine::saved::transfer::StateStage;
-pub use crate::member::log::metadata::{MemberMetadata, ReplayMark};
+pub use crate::member::log::metadata::{MemberMetadata, ReplayMark, StateMark};
 pub use crate::member::{
     AwaitedSplit, Budgets, GroupChange, GroupEvent, GroupId, HOST_ID_MAX, Hosting, Place,
     SPLIT_COMMAND_BYTES_MAX, generation_of, host_of, member_id,

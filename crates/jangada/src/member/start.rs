@@ -206,6 +206,10 @@ impl<M: StateMachine> Member<M> {
         let random = fastrand::Rng::with_seed(start.seed);
         let timers =
             Timers::new(options.heartbeat_interval_us, options.election_timeout_us, random);
+        let levels = Levels::new(start.level, &options);
+        let time = ClusterTime::new(start.time_ms.max(applied_state.time_ms), now, &options);
+        let applier = ApplierSlot::new(Applier::new(machine, applied_state, hosted_group));
+        let state_level = applier.compares_states().then_some(levels.own);
         let mut member = Member {
             id: start.id,
             group: start.group,
@@ -216,7 +220,7 @@ impl<M: StateMachine> Member<M> {
             closing: None,
             raft: Raft::new(raft_start),
             timers,
-            time: ClusterTime::new(start.time_ms.max(applied_state.time_ms), now, &options),
+            time,
             availability: Availability::new(now.monotonic_us),
             leader_last: None,
             leader_changes: 0,
@@ -238,13 +242,13 @@ impl<M: StateMachine> Member<M> {
             identities: Identities::new(metadata.peer_incarnations),
             connections: Connections::default(),
             pings: Pings::of_root(start.id, now, &options),
-            levels: Levels::new(start.level, &options),
+            levels,
             disk: StallDetector::new(now.monotonic_us),
             timer_entries: TimerEntries::new(&options),
             hashes: Hashes::default(),
-            replay: Replay::new(metadata.replay_mark, applied),
+            replay: Replay::new(metadata.replay_mark, applied, state_level),
             snapshots: SnapshotTransfers::new(saver, needed),
-            applier: ApplierSlot::new(Applier::new(machine, applied_state, hosted_group)),
+            applier,
             raft_inputs: None,
             outputs: Vec::new(),
             effects: Vec::new(),

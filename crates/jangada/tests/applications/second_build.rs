@@ -105,6 +105,62 @@ fn members_whose_replays_all_differ_keep_their_data_until_the_change_is_accepted
     assert!(new.iter().all(|node| read(node, |account| account.0) == 0));
 }
 
+/// An account whose replies show nothing. Its balance is its length.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Quiet<const LIMIT: usize>(String);
+
+impl<const LIMIT: usize> StateMachine for Quiet<LIMIT> {
+    type Command = usize;
+    type Reply = ();
+
+    fn apply(&mut self, deposit: usize, _: &Context) {
+        self.0 += &"x".repeat(if deposit <= LIMIT { deposit } else { 0 });
+    }
+}
+
+/// Deposits 800, and waits until each member's replay mark has a digest of the result.
+fn deposit_quietly(nodes: &[Node<Quiet<1000>>]) {
+    nodes.iter().for_each(await_level);
+    propose(&nodes[0], 800);
+    for node in nodes {
+        until("a digest", || (node.handle().metrics().state_bytes >= 800).then_some(()));
+    }
+    propose(&nodes[0], 0);
+    assert!(nodes.iter().all(|node| read(node, |account| account.0.len()) == 800));
+}
+
+#[test]
+fn a_follower_whose_replay_differs_in_no_reply_serves_no_wrong_read() {
+    let cluster = Cluster::new();
+    let mut old = Vec::from([1, 2, 3].map(|id| start_hasty(&cluster, id)));
+    deposit_quietly(&old);
+    drop(old.pop());
+    let new = start::<Quiet<500>>(&cluster, 3);
+    assert_eq!(read(&new, |account| account.0.len()), 800);
+}
+
+#[test]
+fn a_majority_whose_replay_differs_in_no_reply_does_not_overwrite_the_right_member() {
+    let cluster = Cluster::new();
+    let mut old = Vec::from([1, 2, 3].map(|id| start_hasty(&cluster, id)));
+    deposit_quietly(&old);
+    old.truncate(1);
+    let new = [2, 3].map(|id| start::<Quiet<500>>(&cluster, id));
+    await_divergence(&new);
+    await_divergence(&old);
+
+    assert_eq!(old[0].handle().trust_state().wait(), Ok(()));
+    assert!(new.iter().all(|node| read(node, |account| account.0.len()) == 800));
+}
+
+#[test]
+fn a_single_member_whose_replay_differs_in_no_reply_keeps_its_data() {
+    let cluster = Cluster::of(1);
+    deposit_quietly(&[start_hasty(&cluster, 1)]);
+    await_divergence(&[start::<Quiet<500>>(&cluster, 1)]);
+    assert_eq!(read(&start::<Quiet<1000>>(&cluster, 1), |account| account.0.len()), 800);
+}
+
 #[test]
 fn a_snapshot_on_demand_ends_the_replay_and_shows_in_the_status() {
     let cluster = Cluster::of(1);

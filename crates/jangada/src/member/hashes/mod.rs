@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `comparisons`, `rounds` | the members compare their replies and states with one another |
 //! | `digests` | when the digest of the whole state is computed |
-//! | `replay` | a member compares its replies with those before its restart |
+//! | `replay` | a member compares its replies and state with those before its restart |
 //! | `standing` | what follows for a member: a quarantine, or a divergence |
 //!
 //! This file gives those machines their inputs, and carries out their outputs.
@@ -22,7 +22,7 @@ use crate::machine::StateMachine;
 use crate::machine::saved::jobs::StateJob;
 use crate::machine::snapshot::{SnapshotSupport, StateDigest};
 use crate::machine::versions::COMPARISONS_LEVEL;
-use crate::member::log::metadata::{Divergence, DivergenceCause, Quarantine};
+use crate::member::log::metadata::{Divergence, Quarantine, StateMark};
 use crate::member::{Effect, GroupId, Member, ProposeError};
 use comparisons::{Facts, Hashes, Output};
 use replay::{Outcome, Writing};
@@ -101,7 +101,18 @@ impl<M: StateMachine> Member<M> {
     }
 
     pub(super) fn state_digested(&mut self, state: StateDigest) {
-        self.step_hashes(|hashes, facts| hashes.digested(state, facts));
+        if self.replay.finish_digest(state.digest) {
+            self.check_replay();
+            return self.resume_applying();
+        }
+        let mut digested = None;
+        self.step_hashes(|hashes, facts| digested = hashes.digested(state, facts));
+
+        // A state that has just been found wrong must not become what a replay has to equal.
+        if let Some(index) = digested.filter(|_| !self.refuses_requests()) {
+            let mark = StateMark { index, digest: state.digest, level: self.levels.own };
+            self.replay.remember(mark, self.applier.progress().last_command);
+        }
     }
 
     pub(super) fn tick_hashes(&mut self) {
@@ -117,10 +128,17 @@ impl<M: StateMachine> Member<M> {
     }
 
     fn take_digest_view(&mut self) {
-        if self.hashes.pauses_at().is_none() || self.applier.is_busy() || self.is_paused() {
+        let is_for_replay = self.replay.digest_at().is_some();
+        let is_wanted = is_for_replay || self.hashes.pauses_at().is_some();
+        if !is_wanted || self.applier.is_busy() || self.is_paused() {
             return;
         }
-        if self.hashes.begin_digest(self.applier.applied()) {
+        let applied = self.applier.applied();
+        let begins = match is_for_replay {
+            true => self.replay.begin_digest(applied),
+            false => self.hashes.begin_digest(applied),
+        };
+        if begins {
             self.with_machine(
                 "view",
                 |applier| applier.digest_view(),
@@ -150,7 +168,7 @@ impl<M: StateMachine> Member<M> {
         let is_past_mark = self.replay.mark().is_some_and(|mark| mark.log_id.index <= applied);
         if offers == SnapshotSupport::Whole && is_past_mark {
             self.replay.forget();
-            divergence.take_if(|divergence| divergence.cause == DivergenceCause::Replay);
+            divergence.take_if(|divergence| divergence.cause.is_replay());
         }
 
         self.hashes.resume(quarantine, divergence);
@@ -192,23 +210,24 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn check_replay(&mut self) {
         match self.replay.check(self.applier.state()) {
             None => {}
-            Some(Outcome::Same) => {
-                if self.hashes.replay_agreed() {
+            Some(Outcome::Same(subject)) => {
+                if self.hashes.replay_agreed(subject) {
                     tracing::info!(group = self.group_name(), "the replay is as before again");
                     self.queue_metadata();
                 }
             }
-            Some(Outcome::Differs { first, last }) => {
+            Some(Outcome::Differs { subject, first, last }) => {
                 tracing::error!(
                     group = self.group_name(),
                     first = first.0,
                     last = last.0,
-                    "this build gives other replies to entries from `first` to `last` than the \
-                     member gave before its restart; it keeps its log and its saved state, and \
+                    differs = ?subject,
+                    "this build applies entries from `first` to `last` differently than the \
+                     member did before its restart; it keeps its log and its saved state, and \
                      serves nothing until a majority has repaired it; start the earlier build and \
                      stop it in an orderly way, or accept the change with `Handle::trust_state`"
                 );
-                self.hashes.replay_differed(last);
+                self.hashes.replay_differed(subject, last);
                 self.stop_serving();
             }
         }
@@ -271,7 +290,7 @@ impl<M: StateMachine> Member<M> {
             }
             Change::Confirmed(divergence) => {
                 tracing::info!(group = self.group_name(), "this member's state counts again");
-                if divergence.cause == DivergenceCause::Replay {
+                if divergence.cause.is_replay() {
                     self.replay.forget();
                 }
                 self.queue_metadata();

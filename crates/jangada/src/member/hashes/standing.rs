@@ -40,12 +40,12 @@ impl Standing {
     pub(super) fn awaited(&self) -> Option<Subject> {
         match self.divergence?.cause {
             DivergenceCause::Replay | DivergenceCause::Replies => Some(Subject::Replies),
-            DivergenceCause::States => Some(Subject::State),
+            DivergenceCause::States | DivergenceCause::ReplayedState => Some(Subject::State),
         }
     }
 
     pub(super) fn has_differing_replay(&self) -> bool {
-        self.divergence.is_some_and(|divergence| divergence.cause == DivergenceCause::Replay)
+        self.divergence.is_some_and(|divergence| divergence.cause.is_replay())
     }
 
     /// What the member `id` reports for its `hash`. Members whose replays have differed all have

@@ -3,12 +3,12 @@
 //! | bytes | content |
 //! |---|---|
 //! | 0..2 | version: 2, or 3 with a replay mark or a divergence |
-//! | 2..4 | flags: bit 0, the member is quarantined; bit 1, it is rolled back; bits 2 and 3, the cause of a divergence, from 1 |
+//! | 2..4 | flags: bit 0, the member is quarantined; bit 1, it is rolled back; bits 2 to 4, the cause of a divergence, from 1 |
 //! | 4..8 | the boot count that the next start must exceed |
 //! | 8..32 | the quarantine: index, own hash, hash of the majority; else zeros |
 //! | 32..34 | the number of starts that follow |
 //! | 34.. | the newest start of each peer, in order: member ID (8), boot count (4), boot ID (8) |
-//! | then, in version 3 | the replay mark: index, term, hash; the index of the divergence; else zeros |
+//! | then, in version 3 | the replay mark: index, term, hash; its state: index, digest, level (2); the index of the divergence; else zeros |
 //! | then | the incarnation of each peer, in order: member ID (8), incarnation (8) |
 
 use std::collections::BTreeMap;
@@ -37,9 +37,9 @@ const HEAD_BYTES: usize = 34;
 /// The bytes of one peer's start.
 const BOOT_BYTES: usize = 20;
 /// The bytes of the replay mark and the index of a divergence.
-const MARK_BYTES: usize = 32;
+const MARK_BYTES: usize = 50;
 /// The bytes of marked metadata with four peers.
-const TYPICAL_BYTES: usize = 210;
+const TYPICAL_BYTES: usize = 228;
 
 /// Why a member is quarantined.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -59,6 +59,19 @@ pub struct ReplayMark {
     pub log_id: LogId,
     /// The running hash as of that entry.
     pub hash: u64,
+    /// The last digest of the whole state, up to that entry.
+    pub state: Option<StateMark>,
+}
+
+/// The digest that a member's state had after an entry. It covers effects that no reply shows.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub struct StateMark {
+    /// The entry.
+    pub index: Index,
+    /// The digest.
+    pub digest: u64,
+    /// The encoded versions of the program. Another program may have other fields.
+    pub level: u16,
 }
 
 /// Why a member serves nothing, although no majority has found its state to be wrong.
@@ -79,6 +92,18 @@ pub enum DivergenceCause {
     Replies = 2,
     /// The members' states, and no majority agrees.
     States = 3,
+    /// The member has applied entries again after a restart, with the same replies as before but
+    /// another state.
+    ReplayedState = 4,
+}
+
+impl DivergenceCause {
+    const ALL: [Self; 4] = [Self::Replay, Self::Replies, Self::States, Self::ReplayedState];
+
+    /// Whether the member differs from its own earlier run.
+    pub(in crate::member) fn is_replay(self) -> bool {
+        matches!(self, Self::Replay | Self::ReplayedState)
+    }
 }
 
 /// A member's private metadata.
@@ -128,10 +153,14 @@ impl MemberMetadata {
             bytes.put_u64_le(boot.boot_id);
         }
         if is_marked {
-            let mark = self.replay_mark.map_or([0; 3], |ReplayMark { log_id, hash }| {
+            let mark = self.replay_mark.map_or([0; 3], |ReplayMark { log_id, hash, .. }| {
                 [log_id.index.0, log_id.term.0, hash]
             });
             mark.into_iter().for_each(|word| bytes.put_u64_le(word));
+            let state = self.replay_mark.and_then(|mark| mark.state).unwrap_or_default();
+            bytes.put_u64_le(state.index.0);
+            bytes.put_u64_le(state.digest);
+            bytes.put_u16_le(state.level);
             bytes.put_u64_le(self.divergence.map_or(0, |divergence| divergence.index.0));
         }
         bytes.extend_from_slice(&self.peer_incarnations.encode());
@@ -162,9 +191,13 @@ impl MemberMetadata {
             _ => (&[0; MARK_BYTES][..], rest),
         };
         let log_id = LogId { index: Index(mark.get_u64_le()), term: Term(mark.get_u64_le()) };
-        let (hash, diverged_at) = (mark.get_u64_le(), Index(mark.get_u64_le()));
-        let causes = [DivergenceCause::Replay, DivergenceCause::Replies, DivergenceCause::States];
-        let cause = causes.into_iter().find(|cause| *cause as u16 == flags >> CAUSE_SHIFT);
+        let hash = mark.get_u64_le();
+        let (digested, digest) = (Index(mark.get_u64_le()), mark.get_u64_le());
+        let state = StateMark { index: digested, digest, level: mark.get_u16_le() };
+        let state = (digested > Index(0)).then_some(state);
+        let diverged_at = Index(mark.get_u64_le());
+        let is_flagged = |cause: &DivergenceCause| *cause as u16 == flags >> CAUSE_SHIFT;
+        let cause = DivergenceCause::ALL.into_iter().find(is_flagged);
 
         let mut peer_boots = BTreeMap::new();
         while boots.has_remaining() {
@@ -178,7 +211,7 @@ impl MemberMetadata {
             is_rolled_back: flags & ROLLED_BACK != 0,
             boots_min,
             peer_boots,
-            replay_mark: (log_id.index > Index(0)).then_some(ReplayMark { log_id, hash }),
+            replay_mark: (log_id.index > Index(0)).then_some(ReplayMark { log_id, hash, state }),
             divergence: cause.map(|cause| Divergence { index: diverged_at, cause }),
         };
         // This rejects unknown flags, and peers that are out of order.
@@ -211,9 +244,11 @@ mod tests {
         let log_id = LogId { index: Index(9), term: Term(2) };
         let mut metadata = MemberMetadata::default();
         metadata.peer_incarnations.insert(NodeId(7), 99);
-        for replay_mark in [None, Some(ReplayMark { log_id, hash: 5 })] {
-            let states = Divergence { index: Index(8), cause: DivergenceCause::States };
-            for divergence in [None, Some(states)] {
+        let mark = |state| Some(ReplayMark { log_id, hash: 5, state });
+        let state = StateMark { index: Index(7), digest: 6, level: 3 };
+        for replay_mark in [None, mark(None), mark(Some(state))] {
+            let causes = DivergenceCause::ALL.map(|cause| Divergence { index: Index(8), cause });
+            for divergence in causes.map(Some).into_iter().chain([None]) {
                 let metadata = MemberMetadata { replay_mark, divergence, ..metadata.clone() };
                 let bytes = metadata.encode();
                 assert_eq!(bytes[0] == 3, replay_mark.is_some() || divergence.is_some());

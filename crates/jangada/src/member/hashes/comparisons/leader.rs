@@ -107,8 +107,8 @@ impl Hashes {
         if !is_one_program || facts.awaits_repair || !self.digests.is_idle() {
             return false;
         }
-        let has_reason = self.standing.divergence.is_some() || facts.members().nth(1).is_some();
-        has_reason && self.leader.agreed[Subject::State as usize] < facts.last_command
+        // Even a single member needs a digest, for its replay mark.
+        self.leader.agreed[Subject::State as usize] < facts.last_command
     }
 
     pub(super) fn tick_leader(&mut self, facts: &Facts<'_>) {

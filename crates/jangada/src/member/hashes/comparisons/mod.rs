@@ -184,14 +184,19 @@ impl Hashes {
         self.standing = Standing { quarantine, divergence, trust: None };
     }
 
-    pub(super) fn replay_differed(&mut self, index: Index) {
-        self.standing.divergence = Some(Divergence { index, cause: DivergenceCause::Replay });
+    pub(super) fn replay_differed(&mut self, subject: Subject, index: Index) {
+        let cause = match subject {
+            Subject::Replies => DivergenceCause::Replay,
+            Subject::State => DivergenceCause::ReplayedState,
+        };
+        self.standing.divergence = Some(Divergence { index, cause });
         self.compare_again();
     }
 
-    /// Ends the divergence of an earlier run whose replay differed. Returns whether there was one.
-    pub(super) fn replay_agreed(&mut self) -> bool {
-        let had_differed = self.has_differing_replay();
+    /// Ends the divergence of an earlier run whose replay differed, if `subject` covers what
+    /// differed. Returns whether it has ended.
+    pub(super) fn replay_agreed(&mut self, subject: Subject) -> bool {
+        let had_differed = self.has_differing_replay() && self.standing.awaited() <= Some(subject);
         if had_differed {
             self.standing.divergence = None;
             self.compare_again();
@@ -255,10 +260,11 @@ impl Hashes {
         self.digests.begin(applied)
     }
 
-    pub(super) fn digested(&mut self, state: StateDigest, facts: &Facts<'_>) {
-        if let Some((index, from)) = self.digests.finish(state, facts.now_us) {
-            self.report_digest(from, index, state.digest, facts);
-        }
+    /// Reports a computed digest, and returns the entry after which its view was taken.
+    pub(super) fn digested(&mut self, state: StateDigest, facts: &Facts<'_>) -> Option<Index> {
+        let (index, from) = self.digests.finish(state, facts.now_us)?;
+        self.report_digest(from, index, state.digest, facts);
+        Some(index)
     }
 
     fn state_requested(&mut self, from: NodeId, index: Index, level: u16, facts: &Facts<'_>) {
