@@ -33,8 +33,16 @@ pub(super) struct Rounds {
     open: VecDeque<(Index, Answers)>,
     /// The last index at which a majority has agreed.
     decided: Index,
-    /// An index at which the answers differ, and until when they may stay without a majority.
-    undecided: Option<(Index, u64)>,
+    undecided: Option<Undecided>,
+}
+
+/// Answers that differ, while missing ones could still make a majority.
+#[derive(Debug)]
+struct Undecided {
+    index: Index,
+    answers: Answers,
+    /// Until when they may stay without a majority.
+    until_us: u64,
 }
 
 impl Rounds {
@@ -60,40 +68,51 @@ impl Rounds {
     /// Judges the answers at `index`. A split that a later majority has overtaken stays open.
     pub(super) fn judge(&mut self, index: Index, voters: &[NodeId], now_us: u64) -> Verdict {
         let Some(answers) = self.answers(index) else { return Verdict::Open };
-        let first = answers.values().next();
-        let differ = answers.values().any(|hash| Some(hash) != first);
         let verdict = compare(answers, voters);
         match verdict {
             Verdict::Majority(_) => {
                 self.decided = self.decided.max(index);
-                self.undecided.take_if(|(undecided, _)| *undecided <= index);
+                self.undecided.take_if(|undecided| undecided.index <= index);
             }
             _ if index < self.decided => return Verdict::Open,
-            Verdict::Open if differ => {
-                self.undecided.get_or_insert((index, now_us + UNDECIDED_US_MAX));
+            Verdict::Open if differ(answers) && self.undecided.is_none() => {
+                let until_us = now_us + UNDECIDED_US_MAX;
+                self.undecided = Some(Undecided { index, answers: answers.clone(), until_us });
             }
             Verdict::Open | Verdict::Split => {}
         }
         verdict
     }
 
-    /// Takes the index at which the answers have differed for too long.
-    pub(super) fn take_undecided(&mut self, now_us: u64) -> Option<Index> {
-        self.undecided.take_if(|(_, until_us)| *until_us <= now_us).map(|(index, _)| index)
+    /// Takes the answers that have differed for too long, with their index.
+    pub(super) fn take_undecided(&mut self, now_us: u64) -> Option<(Index, Answers)> {
+        let undecided = self.undecided.take_if(|undecided| undecided.until_us <= now_us)?;
+        Some((undecided.index, undecided.answers))
     }
 
     pub(super) fn next_us(&self) -> Option<u64> {
-        self.undecided.map(|(_, until_us)| until_us)
+        self.undecided.as_ref().map(|undecided| undecided.until_us)
     }
 
     pub(super) fn close_up_to(&mut self, index: Index) {
         self.open.retain(|(at, _)| index < *at);
-        self.undecided.take_if(|(undecided, _)| *undecided <= index);
+        self.undecided.take_if(|undecided| undecided.index <= index);
     }
 
+    /// Forgets the answers of a peer that may have rebuilt its state, and any difference that only
+    /// they have made.
     pub(super) fn forget(&mut self, peer: NodeId) {
         self.open.iter_mut().for_each(|(_, answers)| _ = answers.remove(&peer));
+        if let Some(undecided) = &mut self.undecided {
+            undecided.answers.remove(&peer);
+        }
+        self.undecided.take_if(|undecided| !differ(&undecided.answers));
     }
+}
+
+fn differ(answers: &Answers) -> bool {
+    let first = answers.values().next();
+    answers.values().any(|hash| Some(hash) != first)
 }
 
 /// All members whose states must be equal.
@@ -153,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_undecided_only_until_a_later_majority() {
+    fn a_difference_is_undecided_only_until_a_later_majority_or_a_restart() {
         let mut rounds = Rounds::default();
         let answer = |rounds: &mut Rounds, index, hashes: &[u64]| {
             rounds.open(Index(index));
@@ -162,11 +181,15 @@ mod tests {
         };
         answer(&mut rounds, 5, &[7, 8]);
         assert_eq!(rounds.take_undecided(UNDECIDED_US_MAX - 1), None);
-        assert_eq!(rounds.take_undecided(UNDECIDED_US_MAX), Some(Index(5)));
+        assert_eq!(rounds.take_undecided(UNDECIDED_US_MAX), Some((Index(5), answers(&[7, 8]))));
 
         answer(&mut rounds, 5, &[7, 8]);
         answer(&mut rounds, 6, &[1, 2, 1]);
         assert_eq!(answer(&mut rounds, 5, &[7, 8, 9]), Verdict::Open);
         assert_eq!(rounds.take_undecided(u64::MAX), None);
+
+        answer(&mut rounds, 7, &[7, 8]);
+        rounds.forget(NodeId(2));
+        assert_eq!(rounds.take_undecided(u64::MAX), None, "the member that differed has restarted");
     }
 }

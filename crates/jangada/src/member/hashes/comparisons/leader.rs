@@ -113,8 +113,9 @@ impl Hashes {
 
     pub(super) fn tick_leader(&mut self, facts: &Facts<'_>) {
         for subject in [Subject::Replies, Subject::State] {
-            if let Some(index) = self.leader.rounds[subject as usize].take_undecided(facts.now_us) {
-                self.rule_on_split(subject, index, facts);
+            let rounds = &mut self.leader.rounds[subject as usize];
+            if let Some((index, hashes)) = rounds.take_undecided(facts.now_us) {
+                self.rule_on_split(subject, index, hashes, facts);
             }
         }
         if self.ask_us <= facts.now_us && self.compares_replies(facts) {
@@ -171,7 +172,9 @@ impl Hashes {
             Verdict::Open => {}
             Verdict::Majority(_) if abstains && *voters == [facts.id] => {}
             Verdict::Majority(right) => self.rule_for_majority(subject, index, right, facts),
-            Verdict::Split => self.rule_on_split(subject, index, facts),
+            Verdict::Split => {
+                self.rule_on_split(subject, index, self.answers(subject, index), facts)
+            }
         }
     }
 
@@ -197,13 +200,19 @@ impl Hashes {
     }
 
     /// Stops all members, unless the operator has chosen this leader's state.
-    fn rule_on_split(&mut self, subject: Subject, index: Index, facts: &Facts<'_>) {
+    fn rule_on_split(
+        &mut self,
+        subject: Subject,
+        index: Index,
+        hashes: Answers,
+        facts: &Facts<'_>,
+    ) {
         let trusted = self.standing.trust.and(self.own_hash(subject, index, facts));
         let is_news = self.leader.split.replace((subject, index)).is_none();
         if trusted.is_some() {
             self.leader.split = None;
         } else if is_news {
-            self.outputs.push_back(Output::Split { index, hashes: self.answers(subject, index) });
+            self.outputs.push_back(Output::Split { index, hashes });
         }
         if !facts.has_rulings() {
             return;
