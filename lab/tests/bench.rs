@@ -342,11 +342,11 @@ fn bench_table_measures_every_row_and_removes_its_clusters() {
 }
 
 #[test]
-fn bench_failover_kills_and_restarts_leaders() {
+fn bench_failover_kills_leaders_and_no_write_fails() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let port = free_base_port().to_string();
     let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
-        .args(["bench", "failover", "--kills=2", "--before=200ms", "--after=50ms", "-o", "json"])
+        .args(["bench", "failover", "--kills=2", "--before=500ms", "--after=50ms", "-o", "json"])
         .args(["--base-port", &port, "--work-dir"])
         .arg(folder.path())
         .output()
@@ -358,6 +358,7 @@ fn bench_failover_kills_and_restarts_leaders() {
     for report in reports {
         let after = &report["acknowledged_after"];
         assert!(after.as_u64().is_some_and(|count| count > 0), "{report}");
+        assert_eq!(report["unknown"], 0, "{report}");
     }
     assert_ne!(reports[0]["pid"], reports[1]["pid"]);
     assert_eq!(folder.path().read_dir().expect("it is there").count(), 0);

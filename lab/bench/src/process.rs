@@ -106,6 +106,11 @@ pub(crate) fn freeze(pid: u32) -> Result<(), String> {
     send_signal(pid, Signal::STOP)
 }
 
+/// Sends SIGCONT.
+pub(crate) fn thaw(pid: u32) -> Result<(), String> {
+    send_signal(pid, Signal::CONT)
+}
+
 /// Sends SIGTERM, on which a member stops gracefully.
 pub(crate) fn terminate(pid: u32) -> Result<(), String> {
     send_signal(pid, Signal::TERM)

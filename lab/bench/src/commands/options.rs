@@ -110,7 +110,7 @@ Each endpoint has a watch with previous values. 10,000 objects are listed once a
 minute. The command compacts the whole store, by default every five minutes, so
 use a cluster for tests.")]
     Kubernetes(Load),
-    /// Kill or freeze the leader, and measure the failover time.
+    /// Make the leader fail, and measure what its followers' clients see.
     #[command(after_help = "\
 Examples:
   jangada bench failover --dir jangada-dev   the leader of 'jangada dev'
@@ -749,7 +749,7 @@ pub(super) struct Failover {
     /// Measure the cluster that 'jangada dev' runs in this directory
     #[arg(long)]
     pub(super) dir: Option<PathBuf>,
-    /// Start a cluster, and kill its leader N times
+    /// Start a cluster N times, and make its leader fail
     #[arg(long, value_name = "N", conflicts_with_all = ["dir", "pid"],
           value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) kills: Option<u32>,
@@ -765,17 +765,20 @@ pub(super) struct Failover {
     /// First port of Jangada's members. Those of etcd begin 1000 higher
     #[arg(long, default_value_t = 5479, requires = "kills")]
     pub(super) base_port: u16,
-    /// Number of clients that write
-    #[arg(long, default_value_t = 8)]
-    pub(super) writers: usize,
+    /// Round trip to add between the members
+    #[arg(long, value_parser = duration, value_name = "TIME", requires = "kills")]
+    pub(super) delay: Option<Duration>,
+    /// Writes per second, whether or not earlier ones are answered
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub(super) rate: u32,
     /// Time limit of a write
-    #[arg(long, default_value = "100ms", value_parser = duration, value_name = "TIME")]
+    #[arg(long, default_value = "10s", value_parser = duration, value_name = "TIME")]
     pub(super) deadline: Duration,
     /// How long the clients write before the leader fails
     #[arg(long, default_value = "2s", value_parser = duration, value_name = "TIME")]
     pub(super) before: Duration,
-    /// How long the clients write after the failover
-    #[arg(long, default_value = "2s", value_parser = duration, value_name = "TIME")]
+    /// How long the clients write after the leader has failed
+    #[arg(long, default_value = "10s", value_parser = duration, value_name = "TIME")]
     pub(super) after: Duration,
     /// Time limit for the election of a new leader
     #[arg(long = "time-limit", alias = "patience", default_value = "30s", value_parser = duration,

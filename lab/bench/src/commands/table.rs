@@ -44,6 +44,8 @@ const KUBERNETES_CLIENTS: usize = 64;
 const LIGHT_RATE: f64 = 1000.0;
 /// The watchers, each of which receives every put.
 const WATCHERS: usize = 1000;
+/// Writes per second while a leader fails. The gap between two is small beside any failover.
+const FAILOVER_RATE: u32 = 1000;
 /// The leaders that fail in each way in one run. A failover takes a random time, so one is too few.
 const KILLS: usize = 3;
 /// How long clients write before a leader is killed, and after the next one has taken over.
@@ -297,8 +299,9 @@ fn failover_ms(run: &mut Run<'_>, fault: Fault) -> Result<f64, BenchError> {
             access: run.cluster.setup.access.clone(),
             pid,
             fault,
-            writers: 8,
-            deadline: Duration::from_millis(100),
+            followers: Vec::new(),
+            rate: FAILOVER_RATE,
+            deadline: run.cluster.patience,
             before: run.time(AROUND_KILL),
             after: run.time(AROUND_KILL),
             patience: run.cluster.patience,

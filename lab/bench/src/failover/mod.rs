@@ -1,9 +1,12 @@
-//! Kills or freezes a leader, and measures the time without an acknowledged write. At the end,
-//! every acknowledged write must be there, with its value.
+//! Makes a leader fail while the clients of its followers write on a schedule, and reports what
+//! they see. At the end, every acknowledged write must be there, with its value.
 //!
 //! Invariants:
 //! 1. No key is written twice, so that each acknowledged write can be identified.
 //! 2. Only a successful response counts as an acknowledgement. Any other outcome is unknown.
+//! 3. A write's time counts from when it was due, and no write waits for an earlier one.
+
+mod faults;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,11 +20,12 @@ use tokio::task::JoinSet;
 
 use crate::connection::{self, Access};
 use crate::error::BenchError;
-use crate::process;
-use crate::runtime;
+use crate::open_loop::OpenLoop;
+use crate::{process, runtime, status};
+pub use faults::Fault;
 
-/// A writer's pause after a failure. It avoids a busy loop, and adds little to the measured gap.
-const REFUSED_PAUSE: Duration = Duration::from_millis(1);
+/// The cluster has this long to adapt to a fault, before the median of its writes counts.
+const ADAPTATION: Duration = Duration::from_secs(5);
 /// Keys that one request reads back.
 const PAGE: i64 = 1000;
 /// Attempts to read one page back, over all endpoints in turn.
@@ -31,36 +35,7 @@ const READ_PAUSE: Duration = Duration::from_millis(100);
 /// The time limit of one attempt.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How the leader fails.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "snake_case")]
-pub enum Fault {
-    /// SIGKILL, which closes its connections at once
-    Kill,
-    /// SIGSTOP, which silences it; it is killed at the end
-    Freeze,
-}
-
-impl Fault {
-    /// The leader's state afterwards, for reports: "killed" or "frozen".
-    #[must_use]
-    pub fn outcome(self) -> &'static str {
-        match self {
-            Fault::Kill => "killed",
-            Fault::Freeze => "frozen",
-        }
-    }
-
-    fn inject(self, pid: u32) -> Result<(), BenchError> {
-        let sent = match self {
-            Fault::Kill => process::kill(pid),
-            Fault::Freeze => process::freeze(pid),
-        };
-        sent.map_err(|problem| BenchError::Process { pid, problem })
-    }
-}
-
-/// The parameters of a run. "The kill" is the moment of the fault, also if that is a freeze.
+/// The parameters of a run. "The kill" is the moment of the fault, whichever that is.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// `host:port` of each member.
@@ -69,15 +44,17 @@ pub struct Options {
     pub access: Access,
     /// The leader's process.
     pub pid: u32,
-    /// What happens to that process.
+    /// The other members' processes, if they are known.
+    pub followers: Vec<u32>,
+    /// What happens to the leader.
     pub fault: Fault,
-    /// The number of concurrent writers.
-    pub writers: usize,
+    /// Writes per second.
+    pub rate: u32,
     /// How long one write may take before its outcome counts as unknown.
     pub deadline: Duration,
     /// How long to write before the kill.
     pub before: Duration,
-    /// How long to write after the cluster accepts writes again.
+    /// How long to write after the kill, at least.
     pub after: Duration,
     /// How long the cluster may take to accept writes again.
     pub patience: Duration,
@@ -92,10 +69,18 @@ pub struct Report {
     pub pid: u32,
     /// How it failed.
     pub fault: Fault,
-    /// The number of writers.
-    pub writers: usize,
+    /// Writes per second.
+    pub rate: u32,
     /// The deadline of one write, in milliseconds.
     pub deadline_ms: f64,
+    /// The longest time that a write has taken which ended after the kill, whether or not it has
+    /// failed, in milliseconds.
+    pub slowest_ms: f64,
+    /// The median time of the writes from five seconds after the kill on, or in a shorter run of
+    /// its second half, in milliseconds.
+    pub median_ms: f64,
+    /// By how much the term has risen.
+    pub elections: u64,
     /// The longest time without an acknowledged write that ends after the kill, in milliseconds.
     pub gap_ms: f64,
     /// From the kill to the first acknowledgement of a write that began after it, in milliseconds.
@@ -121,8 +106,8 @@ pub struct Report {
 ///
 /// No endpoint responds, the process cannot be killed, or no write is acknowledged again.
 pub fn run(options: &Options, tell: impl Fn(&str)) -> Result<Report, BenchError> {
-    if options.writers == 0 || options.endpoints.is_empty() {
-        let problem = "there must be at least one writer and one endpoint".to_owned();
+    if options.rate == 0 || options.endpoints.len() < 2 {
+        let problem = "there must be a rate above 0, and the endpoint of a follower".to_owned();
         return Err(BenchError::Option { problem });
     }
     if !process::runs(options.pid) {
@@ -133,34 +118,46 @@ pub fn run(options: &Options, tell: impl Fn(&str)) -> Result<Report, BenchError>
 }
 
 async fn drive(options: &Options, tell: impl Fn(&str)) -> Result<Report, BenchError> {
-    let run = Rc::new(Run::new(options));
-    let started_at = Instant::now();
-    let mut writers = JoinSet::new();
-    for number in 0..options.writers {
-        writers.spawn_local(writer(Rc::clone(&run), options.clone(), number));
-    }
-    tell(&format!("writing for {:?} before the kill", options.before));
+    let leader = status::leader(&options.endpoints, &options.access).await?;
+    let endpoints = options.endpoints.iter().filter(|endpoint| **endpoint != leader).cloned();
+    let options = &Options { endpoints: endpoints.collect(), ..options.clone() };
+    let mut injected = options.fault.prepare(&options.followers)?;
+
+    let (run, started_at) = (Rc::new(Run::new(options)), Instant::now());
+    let writing = tokio::task::spawn_local(write_on_schedule(Rc::clone(&run), options.clone()));
+    tell(&format!("writing for {:?} before the fault", options.before));
     tokio::time::sleep(options.before).await;
     if tokio::time::timeout(options.patience, run.first_after(started_at)).await.is_err() {
         return Err(BenchError::NothingAcknowledged);
     }
+
+    let term = async || {
+        let status = status::member_status(&options.endpoints[0], &options.access).await?;
+        Ok::<_, BenchError>(status.term)
+    };
+    let first_term = term().await?;
     let killed_at = Instant::now();
-    options.fault.inject(options.pid)?;
     tell(&format!("process {} is {}", options.pid, options.fault.outcome()));
-    let back = tokio::time::timeout(options.patience, run.first_after(killed_at)).await;
-    if options.fault == Fault::Freeze {
-        // A frozen process accepts connections, and would hold up the reading back.
-        Fault::Kill.inject(options.pid)?;
-    }
-    if back.is_err() {
-        return Err(BenchError::NotBack { seconds: options.patience.as_secs() });
-    }
-    tokio::time::sleep(options.after).await;
-    run.stop.set(true);
-    while writers.join_next().await.is_some() {}
+    let observing = async {
+        let back = tokio::time::timeout(options.patience, run.first_after(killed_at)).await;
+        back.map_err(|_| BenchError::NotBack { seconds: options.patience.as_secs() })?;
+        tokio::time::sleep_until((killed_at + options.after).into()).await;
+        run.stop.set(true);
+        writing.await.expect("the writes do not panic")?;
+        term().await
+    };
+    let last_term = tokio::select! {
+        Err(error) = options.fault.inject(options.pid, &mut injected) => return Err(error),
+        last_term = observing => last_term,
+    };
+    // It may have been killed already.
+    let _ = process::kill(options.pid);
+    drop(injected);
+
+    let elections = last_term? - first_term;
     tell("reading every acknowledged write back");
     let lost = run.missing(&read_back(options, &run.prefix).await?);
-    Ok(run.report(options, killed_at, lost))
+    Ok(Report { elections, ..run.report(options, killed_at, lost) })
 }
 
 struct Acknowledged {
@@ -169,12 +166,14 @@ struct Acknowledged {
     answered: Instant,
 }
 
-/// The state that the writers share. They all run on one thread, so nothing is locked.
+/// The state that the writes share. They all run on one thread, so nothing is locked.
 struct Run {
     prefix: String,
     value: Bytes,
     stop: Cell<bool>,
     acknowledged: RefCell<Vec<Acknowledged>>,
+    /// When each write was due and when it ended, including those that have failed.
+    times: RefCell<Vec<(Instant, Instant)>>,
     unknown: Cell<u64>,
     errors: RefCell<BTreeMap<String, u64>>,
     /// Notified after each acknowledged write.
@@ -188,6 +187,7 @@ impl Run {
             value: Bytes::from(vec![b'v'; options.value_bytes]),
             stop: Cell::new(false),
             acknowledged: RefCell::new(Vec::new()),
+            times: RefCell::new(Vec::new()),
             unknown: Cell::new(0),
             errors: RefCell::new(BTreeMap::new()),
             acknowledgement: tokio::sync::Notify::new(),
@@ -233,10 +233,20 @@ impl Run {
             .min()
             .expect("the run goes on only after such a write");
         let acknowledged_before = times.iter().filter(|time| **time <= killed_at).count() as u64;
+
+        let all = self.times.borrow();
+        let took = |(due, ended): &(Instant, Instant)| *ended - *due;
+        let slowest = all.iter().filter(|(_, ended)| killed_at < *ended).map(took).max();
+        let adapted_at = killed_at + ADAPTATION.min(options.after / 2);
+        let mut late: Vec<_> = all.iter().filter(|(due, _)| adapted_at <= *due).map(took).collect();
+        late.sort_unstable();
         Report {
+            slowest_ms: milliseconds(slowest.unwrap_or_default()),
+            median_ms: milliseconds(late.get(late.len() / 2).copied().unwrap_or_default()),
+            elections: 0,
             pid: options.pid,
             fault: options.fault,
-            writers: options.writers,
+            rate: options.rate,
             deadline_ms: milliseconds(options.deadline),
             gap_ms: milliseconds(after),
             first_write_ms: milliseconds(first),
@@ -267,47 +277,37 @@ fn gaps(times: &[Instant], killed_at: Instant) -> (Duration, Duration) {
     (before, after)
 }
 
-/// Writes new keys until the run stops, and moves to the next member after each failure.
-async fn writer(run: Rc<Run>, options: Options, number: usize) {
-    let mut member = number % options.endpoints.len();
-    let mut client = None;
-    let mut sequence = 0_u64;
-    while !run.stop.get() {
-        let Some(open) = client.as_mut() else {
-            let endpoint = &options.endpoints[member];
-            match tokio::time::timeout(
-                options.deadline,
-                connection::connect(endpoint, &options.access),
-            )
-            .await
-            {
-                Ok(Ok((_, open))) => client = Some(open),
-                _ => {
-                    member = (member + 1) % options.endpoints.len();
-                    tokio::time::sleep(REFUSED_PAUSE).await;
-                }
-            }
-            continue;
-        };
-        sequence += 1;
-        let key = Bytes::from(format!("{}{number:04}/{sequence:012}", run.prefix));
-        let request =
-            PutRequest { key: key.clone(), value: run.value.clone(), ..PutRequest::default() };
-        let begun = Instant::now();
-        let problem = match tokio::time::timeout(options.deadline, open.put(request)).await {
-            Ok(Ok(_)) => {
-                run.acknowledge(key, begun);
-                continue;
-            }
-            Ok(Err(status)) => format!("{:?}: {}", status.code(), status.message()),
-            Err(_) => format!("no answer within {:?}", options.deadline),
-        };
-        run.record_unknown(problem);
-        client = None;
-        member = (member + 1) % options.endpoints.len();
-        // A member that refuses connections must not be called in a busy loop.
-        tokio::time::sleep(REFUSED_PAUSE).await;
+/// Starts writes of new keys at the members in turn until the run stops, and waits for them all.
+async fn write_on_schedule(run: Rc<Run>, options: Options) -> Result<(), BenchError> {
+    let mut clients = Vec::new();
+    for endpoint in &options.endpoints {
+        let connected = connection::connect(endpoint, &options.access).await;
+        let unreachable = |problem| BenchError::Unreachable { endpoint: endpoint.clone(), problem };
+        clients.push(connected.map_err(unreachable)?.1);
     }
+
+    let (schedule, mut writes) = (OpenLoop::start(options.rate.into()), JoinSet::new());
+    for (number, mut client) in (0..).zip(clients.into_iter().cycle()) {
+        if !schedule.wait().await || run.stop.get() {
+            break;
+        }
+        let (run, due, deadline) = (Rc::clone(&run), schedule.due(number), options.deadline);
+        writes.spawn_local(async move {
+            let key = Bytes::from(format!("{}{number:012}", run.prefix));
+            let request =
+                PutRequest { key: key.clone(), value: run.value.clone(), ..PutRequest::default() };
+            match tokio::time::timeout(deadline, client.put(request)).await {
+                Ok(Ok(_)) => run.acknowledge(key, due),
+                Ok(Err(status)) => {
+                    run.record_unknown(format!("{:?}: {}", status.code(), status.message()));
+                }
+                Err(_) => run.record_unknown(format!("no answer within {deadline:?}")),
+            }
+            run.times.borrow_mut().push((due, Instant::now()));
+        });
+    }
+    writes.join_all().await;
+    Ok(())
 }
 
 /// Reads all keys of the run, page by page.
@@ -366,11 +366,12 @@ mod tests {
 
     fn options() -> Options {
         Options {
-            endpoints: vec!["127.0.0.1:1".to_owned()],
+            endpoints: vec!["127.0.0.1:1".to_owned(); 2],
             access: Access::default(),
             pid: u32::MAX,
             fault: Fault::Kill,
-            writers: 1,
+            followers: Vec::new(),
+            rate: 1,
             deadline: Duration::from_millis(1),
             before: Duration::ZERO,
             after: Duration::ZERO,
