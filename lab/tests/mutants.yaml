@@ -173,8 +173,8 @@ mutants:
   prints: a member without a leader refuses a watch that requires one
   edits:
   - file: crates/etcd/src/grpc/mod.rs
-    before: "!status.has_leader() && wants_leader(metadata)"
-    after: "!status.has_leader() && wants_leader(metadata) && method != Method::Watch"
+    before: "!status.expects_leader() && wants_leader(metadata)"
+    after: "!status.expects_leader() && wants_leader(metadata) && method != Method::Watch"
 
 - name: vote_for_a_forgotten_campaign_counts
   bug: A member that repeats a forgotten campaign counts the votes for the first one

@@ -246,6 +246,7 @@ impl Cluster for Fake {
             term: TERM,
             leader: script.leader,
             can_serve: script.leader.is_some() && !script.is_half_connected,
+            had_leader_lately: false,
             commit_index: applied + 1,
             applied_index: applied,
             startup: script.startup,

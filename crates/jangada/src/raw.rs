@@ -52,7 +52,7 @@ pub use crate::machine::snapshot::{
     SnapshotStage, SnapshotSupport, SnapshotView, StateDigest, StepResult,
 };
 pub use crate::machine::versions::{
-    COMMAND_VERSION_MAX, DATED_HISTORIES_LEVEL, FEATURE_LEVEL, Versions,
+    COMMAND_VERSION_MAX, DATED_HISTORIES_LEVEL, FEATURE_LEVEL, QUICK_ELECTIONS_LEVEL, Versions,
 };
 pub use crate::machine::{ApplyResult, BatchEnd, NextTimer, Placement, StateMachine, is_timer};
 pub use crate::member::log::metadata::{Divergence, DivergenceCause, Quarantine};

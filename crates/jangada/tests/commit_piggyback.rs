@@ -62,7 +62,7 @@ fn a_follower_with_a_waiting_client_learns_the_commit_index_at_once() {
     let proposal_id = ProposalId { boot_id: 99, sequence: 1 };
     let (kind, payload) = (EntryType::Command, Bytes::from_static(b"x"));
     let proposal = Proposal { kind, version: 1, proposal_id, payload };
-    let message = PeerMessage::Forward(vec![proposal]);
+    let message = PeerMessage::Forward { term: None, proposals: vec![proposal] };
     harness.step([Event::Received { from: TWO, message }]);
     harness.step([matched(TWO, 1, 4)]);
     assert_eq!(appends(&mut harness), [(1, 3), (0, 4)]);

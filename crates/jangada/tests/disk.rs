@@ -216,10 +216,14 @@ fn a_leader_short_of_space_accepts_only_essential_commands() {
         proposal_id: jangada_entry::ProposalId { boot_id: 5, sequence },
         payload: payload.into(),
     };
-    let forward = PeerMessage::Forward(vec![foreign(7, b"put"), foreign(8, b"!compact")]);
+    let forward = PeerMessage::Forward {
+        term: None,
+        proposals: vec![foreign(7, b"put"), foreign(8, b"!compact")],
+    };
     harness.step([Event::Received { from: TWO, message: forward }]);
     let observed = harness.sent_to(TWO).any(|message| {
         let expected = PeerMessage::ForwardRefused {
+            term: None,
             boot_id: 5,
             sequences: vec![7],
             reason: ForwardRefusal::NoSpace,
@@ -239,8 +243,12 @@ fn a_forwarded_command_is_rejected_with_no_space() {
     let mut harness = Harness::follower();
     harness.step([propose(1)]);
     let reason = ForwardRefusal::NoSpace;
-    let message =
-        PeerMessage::ForwardRefused { boot_id: single_member::PROCESS, sequences: vec![1], reason };
+    let message = PeerMessage::ForwardRefused {
+        term: None,
+        boot_id: single_member::PROCESS,
+        sequences: vec![1],
+        reason,
+    };
     harness.step([Event::Received { from: TWO, message }]);
     assert!(refused(&harness, 1));
 }
@@ -295,7 +303,10 @@ fn commands_wait_in_order_during_a_write_stall() {
         payload: b"forwarded".as_slice().into(),
     };
     harness.step([propose(1)]);
-    harness.step([Event::Received { from: TWO, message: PeerMessage::Forward(vec![forwarded]) }]);
+    harness.step([Event::Received {
+        from: TWO,
+        message: PeerMessage::Forward { term: None, proposals: vec![forwarded] },
+    }]);
     harness.step([propose(2), propose(3)]);
     assert_eq!(harness.member().status().last, last, "nothing enters the log");
     assert!(harness.observed.is_empty(), "no command is rejected: {:?}", harness.observed);

@@ -10,7 +10,7 @@ use jangada_net::{ForwardRefusal, PeerMessage};
 
 fn forwarded(harness: &Harness, to: NodeId, sequence: u64) -> usize {
     let holds = |message: &&PeerMessage| match message {
-        PeerMessage::Forward(proposals) => {
+        PeerMessage::Forward { proposals, .. } => {
             proposals.iter().any(|proposal| proposal.proposal_id.sequence == sequence)
         }
         _ => false,
@@ -19,7 +19,7 @@ fn forwarded(harness: &Harness, to: NodeId, sequence: u64) -> usize {
 }
 
 #[test]
-fn a_forwarded_proposal_is_never_resent() {
+fn a_proposal_that_was_forwarded_without_a_term_is_never_resent() {
     let mut harness = Harness::follower();
     harness.step([propose(1)]);
     assert_eq!(forwarded(&harness, TWO, 1), 1);
@@ -51,10 +51,10 @@ fn an_unsent_proposal_waits_for_the_connection_to_the_leader() {
     for next in [Event::ConnectionUp(TWO), heartbeat(THREE, 2, 0)] {
         let mut harness = Harness::follower();
         harness.step([propose(1)]);
-        let Some((TWO, PeerMessage::Forward(proposals))) = harness.sent.pop() else {
+        let Some((TWO, PeerMessage::Forward { proposals, .. })) = harness.sent.pop() else {
             panic!("it is forwarded: {:?}", harness.observed)
         };
-        harness.step([Event::NotForwarded { leader: TWO, proposals }]);
+        harness.step([Event::NotForwarded { leader: TWO, term: None, proposals }]);
         harness.step([heartbeat(TWO, 1, 0)]);
         assert_eq!(forwarded(&harness, TWO, 1), 0, "the connection is not open");
         harness.step([next]);
@@ -68,8 +68,12 @@ fn a_proposal_that_a_leader_has_refused_is_forwarded_no_second_time() {
     let mut harness = Harness::follower();
     harness.step([propose(1)]);
     let reason = jangada_net::ForwardRefusal::NotLeader;
-    let message =
-        PeerMessage::ForwardRefused { boot_id: single_member::PROCESS, sequences: vec![1], reason };
+    let message = PeerMessage::ForwardRefused {
+        term: None,
+        boot_id: single_member::PROCESS,
+        sequences: vec![1],
+        reason,
+    };
     harness.step([Event::Received { from: TWO, message }]);
     assert!(
         harness.observed.contains(&Observed::Reject(1, ProposeError::NoLeader)),
@@ -86,7 +90,8 @@ fn a_refusal_for_an_earlier_boot_rejects_no_proposal() {
     harness.step([propose(1)]);
     let refusal = |boot_id| {
         let reason = ForwardRefusal::NoSpace;
-        let message = PeerMessage::ForwardRefused { boot_id, sequences: vec![1], reason };
+        let message =
+            PeerMessage::ForwardRefused { term: None, boot_id, sequences: vec![1], reason };
         Event::Received { from: TWO, message }
     };
     harness.step([refusal(single_member::PROCESS - 1)]);
@@ -96,7 +101,7 @@ fn a_refusal_for_an_earlier_boot_rejects_no_proposal() {
 }
 
 /// Stops the leader as soon as it allows that, while a follower's messages take 70 ms. That
-/// follower has forwarded a command, which must be rejected, so that its client can repeat it.
+/// follower has forwarded a command, which it must send again to the next leader.
 fn check_stop_beside_a_slow_follower(operator_transfers: bool) {
     const DELAY_US: u64 = 70_000;
     let mut cluster = Cluster::<Whole>::new(3);
@@ -127,7 +132,7 @@ fn check_stop_beside_a_slow_follower(operator_transfers: bool) {
     assert!(cluster.now_us() < delayed_until_us + DELAY_US, "it stops soon");
 
     cluster.pass(5 * cluster.options.election_timeout_us);
-    assert_eq!(cluster.rejected, [(slow, ProposeError::NoLeader)]);
+    assert_eq!((cluster.latencies_us().len(), &*cluster.rejected), (3, &[][..]));
 }
 
 #[test]

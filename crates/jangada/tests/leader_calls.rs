@@ -140,7 +140,8 @@ fn propose_in_term_succeeds_only_in_that_term_and_is_never_forwarded() {
         let term = harness.member().status().soft_state.term;
         harness.step([in_term(1, term.0)]);
         assert_eq!(harness.observed, [ended()]);
-        let forwards = |(_, message): &(_, PeerMessage)| matches!(message, PeerMessage::Forward(_));
+        let forwards =
+            |(_, message): &(_, PeerMessage)| matches!(message, PeerMessage::Forward { .. });
         assert!(!harness.sent.iter().any(forwards));
     }
 }

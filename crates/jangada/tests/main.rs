@@ -31,5 +31,6 @@ mod peer_port;
 mod priority;
 mod quarantine;
 mod sessions;
+mod sick_machines;
 mod slow_machines;
 mod snapshots;

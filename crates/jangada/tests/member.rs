@@ -26,10 +26,19 @@ use crate::single_member::{
 fn a_leaders_refusal_rejects_the_command_unless_it_names_an_earlier_boot() {
     let mut harness = Harness::follower();
     harness.step([propose(1), propose(2)]);
-    assert!(harness.sent_to(TWO).any(|m| matches!(m, PeerMessage::Forward(p) if p.len() == 2)));
+    assert!(
+        harness
+            .sent_to(TWO)
+            .any(|m| matches!(m, PeerMessage::Forward { proposals: p, .. } if p.len() == 2))
+    );
     let refused = |boot_id, sequence, reason| Event::Received {
         from: TWO,
-        message: PeerMessage::ForwardRefused { boot_id, sequences: vec![sequence], reason },
+        message: PeerMessage::ForwardRefused {
+            term: None,
+            boot_id,
+            sequences: vec![sequence],
+            reason,
+        },
     };
     harness.step([refused(PROCESS - 1, 1, ForwardRefusal::Busy)]);
     assert_eq!(harness.observed, []);
@@ -50,7 +59,7 @@ fn a_leader_change_leaves_only_earlier_forwarded_commands_in_doubt() {
     let forwarded: Vec<u64> = harness
         .sent_to(THREE)
         .filter_map(|message| match message {
-            PeerMessage::Forward(proposals) => Some(proposals),
+            PeerMessage::Forward { proposals, .. } => Some(proposals),
             _ => None,
         })
         .flat_map(|proposals| proposals.iter().map(|proposal| proposal.proposal_id.sequence))
@@ -94,7 +103,7 @@ fn many_forwarded_commands_are_split_into_several_messages() {
     let counts: Vec<usize> = harness
         .sent_to(TWO)
         .filter_map(|message| match message {
-            PeerMessage::Forward(proposals) => Some(proposals.len()),
+            PeerMessage::Forward { proposals, .. } => Some(proposals.len()),
             _ => None,
         })
         .collect();
@@ -212,21 +221,23 @@ fn reads_at_a_follower_overlap_only_on_a_long_link() {
 }
 
 #[test]
-fn a_fast_election_waits_for_up_to_four_round_trips_so_that_followers_do_not_split_the_vote() {
-    for (round_trip_us, longest_us) in [(200, 1_000..10_000), (40_000, 40_000..160_000)] {
+fn on_a_long_link_followers_campaign_in_turns_so_that_they_do_not_split_the_vote() {
+    for (round_trip_us, longest_us) in [(200, 2_000..10_000), (40_000, 40_000..42_000)] {
         let mut harness = Harness::follower();
         move_peers_away(&mut harness, round_trip_us);
-        let wait_us = |_| {
+        let wait_us = |term| {
+            harness.step([heartbeat(TWO, term, 0)]);
             let since_us = harness.now_us;
             harness.step([Event::PeerDown(TWO)]);
             while harness.member().status().soft_state.role != RoleKind::PreCandidate {
                 harness.sleep();
             }
-            harness.step([Event::PeerUp(TWO), heartbeat(TWO, 1, 0)]);
+            harness.step([Event::PeerUp(TWO)]);
             harness.now_us - since_us
         };
-        let waits_us = Vec::from_iter((0..10).map(wait_us));
+        let waits_us = Vec::from_iter((1..=10).map(wait_us));
         assert!(longest_us.contains(waits_us.iter().max().unwrap()), "{waits_us:?}");
+        assert!(waits_us.iter().any(|wait_us| *wait_us < 10_000), "{waits_us:?}");
     }
 }
 

@@ -33,7 +33,7 @@ mutants:
   bug: A forwarded command is sent again after the connection to the leader broke
   seen: etcd clients
   edits:
-  - file: crates/jangada/src/member/clients/proposals.rs
+  - file: crates/jangada/src/member/clients/forwarding.rs
     before: self.leader_calls_lost(peer);
     after: |
       self.leader_calls_lost(peer);
@@ -274,3 +274,111 @@ mutants:
   - file: crates/jangada/src/member/peers/membership.rs
     before: "&& newest.is_member(id)"
     after: "&& newest.is_member(id) && false"
+
+- name: replay_ignores_the_state
+  bug: A replay with the same replies counts as the same, although its state differs
+  find: cargo test --workspace --test node a_single_member_whose_replay_differs
+  prints: a_single_member_whose_replay_differs
+  edits:
+  - file: crates/jangada/src/member/hashes/replay.rs
+    before: "let is_same = state.digest == digest;"
+    after: "let is_same = state.digest == digest || true;"
+
+- name: lost_command_is_not_sent_again
+  bug: A command that a change of leader has lost stays in doubt
+  find: cargo test --workspace --test node a_frozen_leader_costs_150
+  prints: a_frozen_leader_costs_150
+  edits:
+  - file: crates/jangada/src/member/clients/unresolved.rs
+    before: "self.is_lost = self.term < applied;"
+    after: "self.is_lost = self.term < applied && false;"
+
+- name: command_is_sent_again_in_its_term
+  bug: A command counts as lost although its term may still commit it
+  find: cargo test --workspace --test node a_frozen_leader_costs_150
+  prints: a_frozen_leader_costs_150
+  edits:
+  - file: crates/jangada/src/member/clients/unresolved.rs
+    before: "self.is_lost = self.term < applied;"
+    after: "self.is_lost = self.term <= applied;"
+
+- name: new_command_overtakes_a_lost_one
+  bug: New commands do not wait for the fate of older ones
+  find: cargo test --workspace --test node with_a_round_trip_of_40
+  prints: with_a_round_trip_of_40
+  edits:
+  - file: crates/jangada/src/member/clients/unresolved.rs
+    before: "!self.attempts.is_empty() && self.term < term"
+    after: "!self.attempts.is_empty() && self.term < term && false"
+
+- name: late_refusal_rejects_the_next_attempt
+  bug: The refusal of an earlier attempt rejects a command that is then applied
+  find: cargo test --workspace --test node a_late_refusal_does_not
+  prints: a_late_refusal_does_not
+  edits:
+  - file: crates/jangada/src/member/clients/unresolved.rs
+    before: "if term != self.term {"
+    after: "if term != self.term && false {"
+
+- name: bound_command_is_sent_again
+  bug: A command that is bound to a term is sent to the next leader
+  find: cargo test --workspace --test node a_lost_command_that_is_bound
+  prints: a_lost_command_that_is_bound
+  edits:
+  - file: crates/jangada/src/member/clients/unresolved.rs
+    before: "self.bound.contains(&sequence)"
+    after: "self.bound.contains(&sequence) && false"
+
+- name: own_pause_counts_as_silence
+  bug: A member suspects its leader after a pause of its own
+  find: cargo test --workspace --test node members_that_were_paused
+  prints: members_that_were_paused
+  edits:
+  - file: crates/jangada/src/member/leadership/suspicion.rs
+    before: ".min(2 * self.interval_us);"
+    after: ".min(200 * self.interval_us);"
+
+- name: false_alarm_is_forgotten
+  bug: A leader with regular short pauses is replaced after each
+  find: cargo test --workspace --test node after_a_false_alarm
+  prints: after_a_false_alarm
+  edits:
+  - file: crates/jangada/src/member/leadership/suspicion.rs
+    before: "self.backoff.raise(2 * gap_us, now_us);"
+    after: "self.backoff.raise(0, now_us);"
+
+- name: campaign_never_backs_off
+  bug: Each campaign ends before a slow voter has synced
+  find: cargo test --workspace --test node disks_that_are_slower
+  prints: disks_that_are_slower
+  edits:
+  - file: crates/jangada/src/member/leadership/timers.rs
+    before: "self.has_late_vote = true;"
+    after: "self.has_late_vote = false;"
+
+- name: voter_campaigns_during_the_sync
+  bug: A member campaigns while the candidate of its pre-vote is still syncing
+  find: cargo test --workspace --test node disks_that_sync_in_980
+  prints: disks_that_sync_in_980
+  edits:
+  - file: crates/jangada/src/member/leadership/timers.rs
+    before: "(2 * sync_us).min("
+    after: "sync_us.min(0).min("
+
+- name: load_counts_as_slowness
+  bug: A leader gives way because its load delays its answers
+  find: cargo test --workspace --test node a_leader_that_answers_late
+  prints: a_leader_that_answers_late
+  edits:
+  - file: crates/jangada/src/member/leadership/slowness.rs
+    before: "now_us < self.loaded_until_us"
+    after: "now_us < self.loaded_until_us && false"
+
+- name: slowness_is_absolute
+  bug: A leader gives way although all members are slow
+  find: cargo test --workspace --test node nothing_moves_when
+  prints: nothing_moves_when
+  edits:
+  - file: crates/jangada/src/member/leadership/slowness.rs
+    before: "SLOW_FACTOR * other_us"
+    after: "other_us.min(SLOW_FACTOR)"

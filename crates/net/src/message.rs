@@ -34,9 +34,16 @@ pub enum PeerMessage {
     },
     /// Proposals of this member's clients, for the leader to append. The response is
     /// [`PeerMessage::ForwardRefused`] or, once committed, the entry itself in the log.
-    Forward(Vec<Proposal>),
+    Forward {
+        /// The only term in which the leader may append them. Sent from cluster version 3 on.
+        term: Option<Term>,
+        /// The proposals.
+        proposals: Vec<Proposal>,
+    },
     /// The leader rejected these proposals, which have no effect.
     ForwardRefused {
+        /// The term that the proposals have named. They may have been sent again in a later one.
+        term: Option<Term>,
         /// The boot ID in the proposals. The rejection may arrive after a restart, when the new
         /// process uses the same sequence numbers for other proposals.
         boot_id: u64,
@@ -170,6 +177,22 @@ pub enum PeerMessage {
     BootCount(u32),
     /// A step in the comparison of states. Sent from protocol version 2 on.
     Comparison(crate::Comparison),
+    /// Shows that the process of a leader runs. If its event thread is busy, the transport repeats
+    /// the last one for a while. Sent from cluster version 3 on.
+    Pulse {
+        /// The microseconds until the next one.
+        interval_us: u32,
+    },
+    /// A follower reaches a quorum much faster than it reaches its leader, and could take over.
+    /// Sent from cluster version 3 on.
+    SlowLeader {
+        /// The leader's term.
+        term: Term,
+        /// The follower's usual round trip to the leader, in microseconds.
+        leader_us: u32,
+        /// Its usual round trip to a quorum without the leader.
+        quorum_us: u32,
+    },
     /// A message for the receiving host itself, and not for one of its members.
     Host(HostMessage),
 }
@@ -262,7 +285,7 @@ impl PeerMessage {
         match self {
             PeerMessage::Raft(Message::AppendResponse(_))
             | PeerMessage::Append { .. }
-            | PeerMessage::Forward(_)
+            | PeerMessage::Forward { .. }
             | PeerMessage::ForwardRefused { .. }
             | PeerMessage::EntriesRequest { .. }
             | PeerMessage::EntriesResponse { .. }
@@ -284,6 +307,8 @@ impl PeerMessage {
             | PeerMessage::Pong(_)
             | PeerMessage::BootCount(_)
             | PeerMessage::Comparison(_)
+            | PeerMessage::Pulse { .. }
+            | PeerMessage::SlowLeader { .. }
             | PeerMessage::Host(_) => ConnectionClass::Control,
         }
     }

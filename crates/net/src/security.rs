@@ -62,7 +62,7 @@ pub trait Duplex: AsyncRead + AsyncWrite + Unpin + AsFd {}
 impl<T: AsyncRead + AsyncWrite + Unpin + AsFd> Duplex for T {}
 
 /// A dialled connection, with plain bytes on one side and secured bytes on the other.
-pub trait Secured {
+pub trait Secured: Send {
     /// Whether the handshake is still in progress.
     fn is_handshaking(&self) -> bool;
 

@@ -43,6 +43,8 @@ pub struct Status {
     /// [`can_serve`](jangada::Status::can_serve), unless a disk keeps the member from applying
     /// entries. It stays true through an ordinary election.
     pub can_serve: bool,
+    /// Whether it has heard from a leader within the last election timeout.
+    pub had_leader_lately: bool,
     /// The commit index.
     pub commit_index: u64,
     /// The last applied index.
@@ -85,6 +87,13 @@ impl Status {
     #[must_use]
     pub fn has_leader(&self) -> bool {
         self.can_serve && self.leader.is_some()
+    }
+
+    /// Whether this member has a leader, or is within a quick election. A request that requires a
+    /// leader waits for that.
+    #[must_use]
+    pub fn expects_leader(&self) -> bool {
+        self.can_serve && (self.leader.is_some() || self.had_leader_lately)
     }
 
     /// Whether clients should turn to another member: this one cannot serve, and not because it has

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jangada_entry::EntryBuilder;
 use jangada_kv::Command;
-use jangada_ops::{BackgroundTask, LeaderCallRouter, Runtime, Spawn};
+use jangada_ops::{BackgroundTask, LeaderCallRouter, Runtime, Spawn, TAG_HANDOVER};
 use jangada_raft::Term;
 use tokio::sync::Notify;
 
@@ -55,12 +55,28 @@ impl<R: Runtime> LessorDriver<R> {
             let driver = Rc::clone(&driver);
             router.route(tag, move |_, bytes| Rc::clone(&driver).answer(bytes));
         }
+        let successor = Rc::clone(&driver);
+        router.route(TAG_HANDOVER, move |_, call| Rc::clone(&successor).take_over(call));
+
+        // A leader that stops after a transfer has no time to wait for the next interval.
         Box::pin(async move {
+            let mut leadership = driver.member.handle().leadership();
             loop {
                 driver.advance();
-                driver.clock.pause(INTERVAL).await;
+                if driver.clock.within(INTERVAL, leadership.changed()).await == Some(None) {
+                    driver.clock.pause(INTERVAL).await;
+                }
             }
         })
+    }
+
+    /// Accepts what remained of the leases under the last leader.
+    async fn take_over(self: Rc<Self>, call: Bytes) -> Option<Bytes> {
+        // The lessor begins to count once an entry of this term is applied.
+        self.member.handle().read_barrier().await.ok()?;
+        self.advance();
+        let is_accepted = self.lessor.borrow_mut().take_over(self.now_us(), &call);
+        is_accepted.then(Bytes::new)
     }
 
     fn now_us(&self) -> u64 {
@@ -79,6 +95,9 @@ impl<R: Runtime> LessorDriver<R> {
                 self.progress.notify_waiters();
             }
             lessor.step(self.now_us(), leads_in, self.member.store(), &mut proposals);
+        }
+        if let Some(handover) = self.lessor.borrow_mut().take_handover() {
+            (self.spawn)(Box::pin(handover.send(self.member.handle().clone())));
         }
         for proposal in proposals {
             (self.spawn)(Box::pin(Rc::clone(self).propose(proposal)));

@@ -21,3 +21,21 @@ mutants:
   - file: crates/store/src/lease/lessor.rs
     before: if counted.ending {
     after: if false {
+
+- name: handover_shortens_a_renewed_lease
+  bug: A new leader shortens a lease that it has renewed itself
+  find: cargo test --workspace --lib a_handover_shortens_only
+  prints: a_handover_shortens_only
+  edits:
+  - file: crates/store/src/lease/lessor.rs
+    before: "counted.is_inherited = false;"
+    after: "counted.is_inherited = true;"
+
+- name: handover_skips_a_leader
+  bug: A leader accepts the remainders of leases from before its predecessor
+  find: cargo test --workspace --lib a_handover_shortens_only
+  prints: a_handover_shortens_only
+  edits:
+  - file: crates/ops/src/handover.rs
+    before: ".checked_add(1) != Some(term)"
+    after: ">= term"

@@ -499,6 +499,10 @@ fn spawn_tasks(context: &Arc<Context>) -> Result<(), RunError> {
     cluster_tasks(member, &TokioRuntime, &spawner, &mut router).into_iter().for_each(&*spawner);
     let leader = Arc::clone(context);
     router.route(TAG_TOUCHES, move |_, call| tasks::accept_touches(Arc::clone(&leader), call));
+    let successor = Arc::clone(context);
+    router.route(jangada_ops::TAG_HANDOVER, move |_, call| {
+        tasks::take_over(Arc::clone(&successor), call)
+    });
     spawner(router.into_task(member.handle().clone(), Rc::clone(&spawner)));
     let monitored =
         Monitored { certificates: Vec::new(), security: context.security.clone(), has_page: false };

@@ -89,7 +89,12 @@ fn bounded(message: &PeerMessage) {
             Message::TimeoutNow(request) => request.term.0 <= NUMBER_MAX,
         },
         PeerMessage::LeadershipClaim { term, applied, .. } => term.0.max(applied.0) <= NUMBER_MAX,
-        PeerMessage::ClaimDeclined { term } => term.0 <= NUMBER_MAX,
+        PeerMessage::ClaimDeclined { term } | PeerMessage::SlowLeader { term, .. } => {
+            term.0 <= NUMBER_MAX
+        }
+        PeerMessage::Forward { term, .. } | PeerMessage::ForwardRefused { term, .. } => {
+            term.is_none_or(|term| term.0 <= NUMBER_MAX)
+        }
         PeerMessage::Comparison(Comparison::Reminder(_)) => true,
         PeerMessage::Comparison(
             Comparison::StateRequest { index, .. }
@@ -124,8 +129,7 @@ fn bounded(message: &PeerMessage) {
         | PeerMessage::AdminResponse { .. }
         | PeerMessage::LeaderCall { .. }
         | PeerMessage::LeaderCallResponse { .. }
-        | PeerMessage::Forward(_)
-        | PeerMessage::ForwardRefused { .. } => true,
+        | PeerMessage::Pulse { .. } => true,
     };
     assert!(fine, "{message:?}");
 }
@@ -223,12 +227,16 @@ pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
             raft(Message::HeartbeatResponse(HeartbeatResponse { term, round, recovering: None }))
         }
         8 | 9 => append(input),
-        10 => PeerMessage::Forward((0..input.byte() % 8).map(|_| proposal(input)).collect()),
+        10 => PeerMessage::Forward {
+            proposals: (0..input.byte() % 8).map(|_| proposal(input)).collect(),
+            term: (input.byte() & 1 == 1).then(|| Term(input.small())),
+        },
         11 => PeerMessage::ForwardRefused {
             reason: [ForwardRefusal::NotLeader, ForwardRefusal::Busy, ForwardRefusal::NoSpace]
                 [usize::from(input.byte() % 3)],
             boot_id: input.number(),
             sequences: (0..input.byte() % 16).map(|_| input.number()).collect(),
+            term: (input.byte() & 1 == 1).then(|| Term(input.small())),
         },
         12 => PeerMessage::ReadIndexRequest {
             number: input.number(),

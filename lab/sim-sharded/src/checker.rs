@@ -244,7 +244,8 @@ impl Checker {
     ) {
         let group = GroupId(route.group);
         let Some(record) = self.groups.get_mut(&group) else { return };
-        record.messages += 1;
+        // Pulses follow a timer alone, and outnumber all other messages.
+        record.messages += u64::from(!matches!(message, PeerMessage::Pulse { .. }));
         if let PeerMessage::Raft(message) = message {
             let from = member_id(route.from_generation, from);
             let to = member_id(route.to_generation, to);

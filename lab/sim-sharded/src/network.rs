@@ -129,5 +129,6 @@ fn is_periodic(message: &PeerMessage) -> bool {
             | PeerMessage::Ping { .. }
             | PeerMessage::Pong(_)
             | PeerMessage::Padding
+            | PeerMessage::Pulse { .. }
     )
 }

@@ -41,6 +41,10 @@ use crate::lifetimes::Lifetimes;
 /// How often the clients act and the leader checks for expired sessions, in microseconds.
 const TICK_US: u64 = 20_000;
 
+/// What a new leader adds to the remainder of a session. The server adds an election timeout, which
+/// would hide most mistakes in sessions as short as these.
+const HANDOVER_GRACE: Duration = Duration::ZERO;
+
 /// How often a leader sends the first tree, until the cluster has it.
 const FIRST_TREE_INTERVAL_US: u64 = 500_000;
 
@@ -126,7 +130,7 @@ impl Wake for Flag {
 enum Token {
     Proposal(u64, ConnectionId, Receipt),
     Barrier(u64, ConnectionId),
-    Touches(u64, LeaderCall),
+    LeaderCall(u64, LeaderCall),
 }
 
 pub(crate) struct Driver {
@@ -218,7 +222,7 @@ impl Driver {
                 if let Some(Host { member, .. }) = self.hosts.get(boot_id)
                     && let Some(batch) = world.read(*member)
                 {
-                    self.pending.reads(*member, batch, Token::Touches(*boot_id, call.clone()));
+                    self.pending.reads(*member, batch, Token::LeaderCall(*boot_id, call.clone()));
                 }
             }
             Happened::LeaderResponded { boot_id, request_id, outcome } => {
@@ -252,7 +256,7 @@ impl Driver {
     fn report(&mut self, world: &mut World<Tree>, token: Token, has_succeeded: bool) {
         let (Token::Proposal(process, ..)
         | Token::Barrier(process, _)
-        | Token::Touches(process, _)) = token;
+        | Token::LeaderCall(process, _)) = token;
         let Some(Host { member, service, .. }) = self.hosts.get(&process) else { return };
         let id = match token {
             Token::Proposal(_, id, receipt) => {
@@ -263,14 +267,17 @@ impl Driver {
                 service.with(|service| service.waited(id, has_succeeded));
                 id
             }
-            Token::Touches(_, call) => {
+            Token::LeaderCall(_, call) => {
                 let term = leads_in(world, *member).filter(|_| has_succeeded);
                 let now = lease_time(world, *member);
                 if let Some((caller, sent_us)) = self.calls.remove(&call.bytes) {
                     self.lifetimes.delayed(caller, world.now_us() - sent_us);
                 }
-                let response = term.map(|term| {
-                    service.with(|service| service.accept_touches(&call.bytes, term, now))
+                let response = service.with(|service| match call.bytes.first() {
+                    Some(&service::TAG_TOUCHES) => {
+                        Some(service.accept_touches(&call.bytes, term?, now))
+                    }
+                    _ => service.take_over(&call.bytes, term?, now, HANDOVER_GRACE),
                 });
                 let outcome = response.ok_or(LeaderCallRejection::NotLeader);
                 return world.submit(*member, Event::RespondToCall { to: call.from, outcome });
@@ -312,6 +319,12 @@ impl Driver {
             let (term, now) = (leads_in(world, member), lease_time(world, member));
             if std::mem::replace(&mut host.leader, leader) != leader && leader.is_some() {
                 host.service.with(|service| service.leader_changed());
+            }
+            let handover = host.service.with(|service| service.hand_over(term));
+            for bytes in handover.iter().flat_map(|handover| handover.calls()) {
+                self.number_last += 1;
+                let request_id = RequestId(self.number_last);
+                world.submit(member, Event::CallLeader { request_id, bytes });
             }
             for command in host.service.with(|service| service.expire(term, now)) {
                 self.number_last += 1;

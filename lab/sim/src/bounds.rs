@@ -61,7 +61,7 @@ impl Bounds {
                     self.frame_bytes = self.frame_bytes.max(bytes);
                     step_bytes += bytes;
                 }
-                HostEvent::Received { message: PeerMessage::Forward(proposals), .. } => {
+                HostEvent::Received { message: PeerMessage::Forward { proposals, .. }, .. } => {
                     let bytes = |payload: &[u8]| (HEADER_BYTES + payload.len()) as u64;
                     step_bytes += proposals.iter().map(|p| bytes(&p.payload)).sum::<u64>();
                 }

@@ -39,7 +39,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The leader of {{ $labels.job }} keeps changing.
-          description: Look for slow disks and lost packets, or raise --election-timeout.
+          description: Search the members' logs for "an election begins", which names the cause.
       - alert: JangadaAlarm
         expr: >-
           max by (namespace, job, alarm_type) (etcd_debugging_server_alarms{job="jangada"}) > 0

@@ -194,7 +194,7 @@ async fn admit_write<B: MemberApi>(
                 permit = &mut permit => return Ok(permit),
                 () = context.api.pause(wait) => {}
             }
-            if !context.api.status().has_leader() {
+            if !context.api.status().expects_leader() {
                 return Err(ApiError::NotProposed);
             }
         }

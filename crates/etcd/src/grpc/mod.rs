@@ -427,7 +427,7 @@ fn check_metadata(
     {
         return Err(ApiError::InvalidClientApiVersion);
     }
-    if !status.has_leader() && wants_leader(metadata) {
+    if !status.expects_leader() && wants_leader(metadata) {
         return Err(ApiError::NoLeader);
     }
     Ok(())

@@ -71,7 +71,7 @@ async fn check_health<B: MemberApi>(
     let status = context.api.status();
     if status.startup == Startup::Crashed {
         // Alarms must not be reported from a stale state either.
-        if read == Read::Linearizable && !status.has_leader() {
+        if read == Read::Linearizable && !status.expects_leader() {
             return Err("RAFT NO LEADER".to_owned());
         }
         check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))?;
@@ -85,7 +85,7 @@ async fn check_health<B: MemberApi>(
             return Err(format!("ALARM {name}"));
         }
     }
-    if read == Read::Linearizable && !context.api.status().has_leader() {
+    if read == Read::Linearizable && !context.api.status().expects_leader() {
         return Err("RAFT NO LEADER".to_owned());
     }
     check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))?;

@@ -77,6 +77,8 @@ pub trait Io {
     fn incarnation_mismatch(&mut self, peer: NodeId, expected: u64, actual: u64);
     /// Reports a change of role, term or leader: [`Effect::SoftStateChanged`].
     fn changed(&mut self, _soft_state: SoftState) {}
+    /// Tells the hosted members, if there are any, about another host: [`Effect::Suspicion`].
+    fn suspicion(&mut self, _peer: NodeId, _is_silent: bool) {}
     /// Reports a step in this member's recovery: [`Effect::Recovery`].
     fn recovery(&mut self, _report: RecoveryReport) {}
     /// Reports that this member's state differs from the majority's: [`Effect::Quarantined`].

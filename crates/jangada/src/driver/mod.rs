@@ -145,6 +145,7 @@ fn carry_out<M: StateMachine>(
             Effect::IncarnationMismatch { peer, expected, actual } => {
                 process.io().incarnation_mismatch(peer, expected, actual);
             }
+            Effect::Suspicion { peer, is_silent } => process.io().suspicion(peer, is_silent),
             Effect::Recovery(report) => process.io().recovery(report),
             Effect::Quarantined(quarantine) => process.io().quarantined(quarantine),
             Effect::HashesDiffer { index, hashes } => process.io().hashes_differ(index, hashes),

@@ -201,8 +201,7 @@ impl<M: StateMachine> Handle<M> {
     /// election timeout. The other members then need not detect that their leader is gone.
     ///
     /// A member that has just led keeps running for a tenth of an election timeout after it has
-    /// learnt of its successor. It refuses the commands that followers still forward to it, which
-    /// would otherwise be in doubt.
+    /// learnt of its successor. Its application can pass on what it knows meanwhile.
     pub fn transfer_leadership_and_stop(&self) {
         self.begin_leaving(Event::LeaveLeadership);
     }

@@ -216,7 +216,7 @@ pub(super) fn not_sent(to: NodeId, message: PeerMessage, error: &SendError) -> O
     {
         return Some(Event::NotAnswered { peer: to, response: message });
     }
-    let PeerMessage::Forward(proposals) = message else {
+    let PeerMessage::Forward { term, proposals } = message else {
         return match message.class() {
             // Nothing waits for padding, and the next round repeats it.
             _ if message == PeerMessage::Padding => None,
@@ -228,14 +228,14 @@ pub(super) fn not_sent(to: NodeId, message: PeerMessage, error: &SendError) -> O
     };
     let reason = match error {
         SendError::UnknownPeer | SendError::NotConnected => {
-            return Some(Event::NotForwarded { leader: to, proposals });
+            return Some(Event::NotForwarded { leader: to, term, proposals });
         }
         SendError::Full => ForwardRefusal::Busy,
         SendError::Message(_) => ForwardRefusal::NotLeader,
     };
     let boot_id = proposals.first().map_or(0, |proposal| proposal.proposal_id.boot_id);
     let sequences = proposals.iter().map(|proposal| proposal.proposal_id.sequence).collect();
-    let message = PeerMessage::ForwardRefused { boot_id, sequences, reason };
+    let message = PeerMessage::ForwardRefused { term, boot_id, sequences, reason };
     Some(Event::Received { from: to, message })
 }
 

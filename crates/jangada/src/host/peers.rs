@@ -46,6 +46,10 @@ pub(super) enum HostChange {
 pub(super) enum LinkChange {
     Up,
     Down,
+    /// The host's pulses have stopped.
+    Silent,
+    /// They have resumed.
+    Heard,
     /// The connection that carries entries is up.
     EntriesUp,
     /// The connection that carries entries has broken.
@@ -64,10 +68,21 @@ impl LinkChange {
         match self {
             LinkChange::Up => Event::PeerUp(peer),
             LinkChange::Down | LinkChange::Forgotten => Event::PeerDown(peer),
+            LinkChange::Silent => Event::Group(GroupEvent::PeerSilent(peer)),
+            LinkChange::Heard => Event::Group(GroupEvent::PeerHeard(peer)),
             LinkChange::EntriesUp => Event::ConnectionUp(peer),
             LinkChange::EntriesLost => Event::ConnectionLost(peer),
             LinkChange::SnapshotsLost => Event::SnapshotsLost(peer),
             LinkChange::Level(level) => Event::Group(GroupEvent::PeerLevel { peer, level }),
+        }
+    }
+
+    /// Whether a member that follows `leader` must be told of this change at the host of `peer`.
+    fn concerns(self, peer: NodeId, leader: Option<NodeId>) -> bool {
+        match self {
+            LinkChange::Silent => leader == Some(peer),
+            LinkChange::Heard => leader.is_none(),
+            _ => true,
         }
     }
 }
@@ -263,13 +278,19 @@ impl Members {
             LinkChange::Down => self.links.entry(host).or_default().is_up = false,
             LinkChange::Level(level) => self.links.entry(host).or_default().level = Some(level),
             LinkChange::Forgotten => _ = self.links.remove(&host),
-            LinkChange::EntriesUp | LinkChange::EntriesLost | LinkChange::SnapshotsLost => {}
+            LinkChange::Silent
+            | LinkChange::Heard
+            | LinkChange::EntriesUp
+            | LinkChange::EntriesLost
+            | LinkChange::SnapshotsLost => {}
         }
         for (key, slot) in self.table.iter_mut() {
             let Stage::Running(running) = &mut slot.stage else { continue };
             for peer in slot.peers.iter().filter(|peer| host_of(**peer) == host) {
-                running.member.push(change.event(*peer));
-                self.schedule.enqueue(key);
+                if change.concerns(*peer, running.member.raft().leader()) {
+                    running.member.push(change.event(*peer));
+                    self.schedule.enqueue(key);
+                }
             }
         }
     }

@@ -19,7 +19,7 @@ use super::contract::HostIo;
 use super::erased::{AnyMember, RootMember};
 use super::members::Members;
 use super::output::not_sent;
-use super::peers::HostChange;
+use super::peers::{HostChange, LinkChange};
 use crate::driver::Io;
 use crate::driver::job::Job;
 use crate::driver::serving::ServingIo;
@@ -228,6 +228,13 @@ impl Io for RootIo<'_> {
 
     fn changed(&mut self, soft_state: SoftState) {
         self.io.changed(soft_state);
+    }
+
+    fn suspicion(&mut self, peer: NodeId, is_silent: bool) {
+        if let Some(members) = &mut self.members {
+            let change = if is_silent { LinkChange::Silent } else { LinkChange::Heard };
+            members.announce(HostChange::Peer(peer, change));
+        }
     }
 
     fn recovery(&mut self, report: RecoveryReport) {

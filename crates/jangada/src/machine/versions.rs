@@ -20,6 +20,10 @@ pub(crate) const COMPARISONS_LEVEL: u16 = 3;
 /// [history](jangada_raft::Term::history).
 pub const DATED_HISTORIES_LEVEL: u16 = 3;
 
+/// The cluster version from which members send lost commands again, suspect a silent leader early,
+/// report a slow one, and pass on what remains of leases.
+pub const QUICK_ELECTIONS_LEVEL: u16 = 3;
+
 /// The highest [`StateMachine::COMMAND_VERSION`], since it is encoded in one byte.
 pub const COMMAND_VERSION_MAX: u16 = 256;
 

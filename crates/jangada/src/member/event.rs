@@ -70,6 +70,8 @@ pub enum Event {
     NotForwarded {
         /// The leader.
         leader: NodeId,
+        /// The term that the message has named.
+        term: Option<Term>,
         /// The commands.
         proposals: Vec<Proposal>,
     },
@@ -342,6 +344,13 @@ pub enum Effect<R> {
         request_id: RequestId,
         /// The response.
         outcome: Result<Bytes, LeaderCallError>,
+    },
+    /// A root member tells its host that the pulses of another host have stopped, or resumed.
+    Suspicion {
+        /// That host.
+        peer: NodeId,
+        /// Whether it is suspected from now on.
+        is_silent: bool,
     },
     /// The set of peers to connect to has changed.
     Peers(Peers),

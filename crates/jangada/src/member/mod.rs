@@ -17,15 +17,14 @@
 //! | `time` | pings, the voters' clocks, and the cluster time |
 //! | `hosted` | all that only a member of a hosted group needs |
 //!
-//! Pings, the cluster time, priorities, timers and comparisons are machines of their own. They have
-//! private state, take what they need as arguments, and return what to do. Only the `mod.rs` of
-//! their directory sees the member.
+//! Pings, the cluster time, priorities, suspicion, timers and comparisons are machines of their
+//! own. They have private state, take what they need as arguments, and return what to do. Only the
+//! `mod.rs` of their directory sees the member.
 //!
 //! Invariants:
 //! 1. An entry enters the log only under the log ID that the consensus module assigned to it.
 //! 2. Entries are applied in order, each once, and only when committed.
-//! 3. A proposal is put into a log at most once: it is held, or submitted, or forwarded, and never
-//!    moves back.
+//! 3. A proposal is committed at most once: it is sent again only if it is certain to be lost.
 //! 4. A peer's messages count only once this member's own log holds the peer's incarnation ID. For
 //!    a hosted member, the host ensures that through its root member.
 
@@ -93,6 +92,8 @@ use hosted::Hosted;
 use leadership::availability::Availability;
 use leadership::first_start::FirstStart;
 use leadership::priority::Claims;
+use leadership::slowness::Slowness;
+use leadership::suspicion::Suspicion;
 use leadership::timers::Timers;
 use leadership::transfer::Transfers;
 use log::OwnLog;
@@ -129,6 +130,8 @@ pub struct Member<M: StateMachine> {
     timers: Timers,
     time: ClusterTime,
     availability: Availability,
+    suspicion: Suspicion,
+    slowness: Slowness,
     /// The last known leader, and the term in which it led.
     leader_last: Option<(Term, NodeId)>,
     /// How many leader changes the member has seen since it started.
@@ -205,6 +208,7 @@ impl<M: StateMachine> Member<M> {
         self.tick_disk();
         self.tick_first_start();
         self.tick_timers();
+        self.tick_suspicion();
         self.tick_connections();
         self.tick_snapshots();
         self.tick_repair();
@@ -283,6 +287,7 @@ impl<M: StateMachine> Member<M> {
             self.repair.as_ref().and_then(LogRepair::next_us),
             self.replication.next_us(),
             self.pings.next_us(),
+            self.suspicion.next_us(),
             self.first_start.as_ref().and_then(FirstStart::next_us),
             self.availability_due_us(),
             self.time.next_us(self.now),
@@ -350,6 +355,7 @@ impl<M: StateMachine> Member<M> {
         !self.log.writer.is_busy()
             && self.reads.is_idle()
             && !self.proposals.holds_any()
+            && !self.proposals.unresolved.has_lost()
             && self.admin_requests.len() == 0
             && self.leader_calls.len() == 0
             && self.snapshots.is_idle()
@@ -402,7 +408,9 @@ impl<M: StateMachine> Member<M> {
             Event::PeerDown(peer) => self.peer_down(peer),
             Event::ConnectionLost(peer) => self.entries_lost(peer),
             Event::ConnectionUp(peer) => self.entries_connection_up(peer),
-            Event::NotForwarded { leader, proposals } => self.not_forwarded(leader, proposals),
+            Event::NotForwarded { leader, term, proposals } => {
+                self.not_forwarded(leader, term, proposals)
+            }
             Event::NotAnswered { peer, response } => self.connections.keep(peer, response),
             Event::SnapshotsLost(peer) => self.snapshots_lost(peer),
             Event::SnapshotWorked(work) => self.snapshot_worked(work),
@@ -433,6 +441,7 @@ impl<M: StateMachine> Member<M> {
                 self.proposals.submissions.push(Submission::own(builder));
             }
             Event::ProposeInTerm { builder, term } => {
+                self.proposals.unresolved.bind(builder.proposal_id().sequence);
                 self.proposals
                     .submissions
                     .push(Submission { term: Some(term), ..Submission::own(builder) });
@@ -482,7 +491,10 @@ impl<M: StateMachine> Member<M> {
     fn output(&mut self, output: Output) {
         match output {
             Output::Write(write) => self.write(&write),
-            Output::Send { to, message } => self.send(to, PeerMessage::Raft(message)),
+            Output::Send { to, message } => {
+                self.election_message_sent(to, &message);
+                self.send(to, PeerMessage::Raft(message));
+            }
             Output::SendAfter { after, to, message } => {
                 if let Some((to, message)) = self.log.writer.gate(after, to, message) {
                     self.send(to, PeerMessage::Raft(message));
@@ -502,6 +514,9 @@ impl<M: StateMachine> Member<M> {
                 self.members_changed();
             }
             Output::TransferAborted(aborted) => {
+                if self.raft.transfer_target().is_none() {
+                    self.transfers.ended();
+                }
                 self.transfers.aborted.push(aborted);
                 self.claims.transfer_aborted(self.now.monotonic_us);
             }
@@ -540,10 +555,15 @@ impl<M: StateMachine> Member<M> {
             hosted.leadership_changed();
         }
         self.hashes.leadership_changed();
+        self.slowness.leadership_changed();
+        self.transfers.ended();
+        if soft_state.role == RoleKind::Candidate {
+            self.report_campaign();
+        }
         for (peer, number) in self.reads.start_over() {
             self.send(peer, PeerMessage::ReadIndexResponse { number, index: None });
         }
-        self.mark_in_doubt();
+        self.follow_commands(soft_state);
         self.mark_admin_requests_in_doubt();
         self.mark_leader_calls_in_doubt(soft_state.leader);
         if soft_state.role != RoleKind::Leader {
@@ -552,6 +572,7 @@ impl<M: StateMachine> Member<M> {
         if let Some(leader) = soft_state.leader {
             self.connections.leader_contact_us = Some(self.now.monotonic_us);
             self.elections_settled();
+            self.timers.leader_found();
             self.complete_transfer_requests(leader);
         }
         self.stop_sending();

@@ -1,14 +1,15 @@
 //! Checks each message from a peer, and passes it to the part that it concerns.
 
-use jangada_net::{ForwardRefusal, PeerMessage};
+use jangada_net::PeerMessage;
 use jangada_raft::{
     AppendOutcome, AppendRequest, AppendResponse, Index, Input, Message, NodeId, Term,
 };
 
 use super::clients::admin::AdminCaller;
 use super::clients::leader_calls::LeaderCaller;
+use super::leadership::causes::Cause;
 use super::peers::identities::DEFERRED_MESSAGES_MAX;
-use super::{Effect, Member, ProposeError, RequestId, StopReason};
+use super::{Member, RequestId, StopReason};
 use crate::machine::StateMachine;
 
 impl<M: StateMachine> Member<M> {
@@ -25,7 +26,10 @@ impl<M: StateMachine> Member<M> {
         // A peer sends pings even if it does not hear this member, or follows another leader.
         let is_ping = matches!(
             message,
-            PeerMessage::Ping { .. } | PeerMessage::Pong(_) | PeerMessage::Padding
+            PeerMessage::Ping { .. }
+                | PeerMessage::Pong(_)
+                | PeerMessage::Padding
+                | PeerMessage::Pulse { .. }
         );
         if !is_ping {
             self.connections.heard(from, self.now.monotonic_us);
@@ -63,6 +67,7 @@ impl<M: StateMachine> Member<M> {
                 if self.claims.is_due(self.now.monotonic_us) {
                     self.claim_leadership(from);
                 }
+                self.compare_with_leader(from);
             }
         }
         match message {
@@ -73,6 +78,11 @@ impl<M: StateMachine> Member<M> {
             }
             PeerMessage::Pong(pong) => self.pong_received(from, pong),
             PeerMessage::Padding => self.padding_received(from),
+            PeerMessage::Pulse { interval_us } => self.pulse_received(from, interval_us),
+            PeerMessage::SlowLeader { term, leader_us, quorum_us } => {
+                let (leader_us, quorum_us) = (leader_us.into(), quorum_us.into());
+                self.reported_as_slow(from, term, Cause::SlowAnswers { leader_us, quorum_us });
+            }
             PeerMessage::HashRequest { index } => self.hash_requested(from, index),
             PeerMessage::HashResponse { index, hash } => self.hash_answered(from, index, hash),
             PeerMessage::HashDiffers { index, hash } => self.hash_differs(from, index, hash),
@@ -82,27 +92,24 @@ impl<M: StateMachine> Member<M> {
             }
             PeerMessage::ClaimDeclined { term } => self.claim_declined(term),
             PeerMessage::Raft(message @ Message::TimeoutNow(_)) => {
+                self.transfers.asked_to_campaign(message.term());
                 self.claims.begin_tenure(from, &self.connections, self.now.monotonic_us);
                 self.input(Input::Receive { from, message });
             }
-            PeerMessage::Raft(message) => self.raft_message_received(from, message),
+            PeerMessage::Raft(message) => {
+                self.election_message_received(&message);
+                self.raft_message_received(from, message);
+            }
             PeerMessage::Append { request, entries } => {
                 self.log.incoming = entries;
                 self.input(Input::Receive { from, message: Message::AppendRequest(request) });
                 self.log.incoming.clear();
             }
-            PeerMessage::Forward(proposals) => self.forwarded(from, proposals),
+            PeerMessage::Forward { term, proposals } => self.forwarded(from, term, proposals),
             // This refusal is for an earlier process, which used the same sequence numbers.
             PeerMessage::ForwardRefused { boot_id, .. } if boot_id != self.boot_id => {}
-            PeerMessage::ForwardRefused { sequences, reason, .. } => {
-                let reason = match reason {
-                    ForwardRefusal::NotLeader => ProposeError::NoLeader,
-                    ForwardRefusal::Busy => ProposeError::Busy,
-                    ForwardRefusal::NoSpace => ProposeError::NoSpace,
-                };
-                for sequence in sequences {
-                    self.effects.push(Effect::Reject { sequence, reason });
-                }
+            PeerMessage::ForwardRefused { term, sequences, reason, .. } => {
+                self.forward_refused(term, sequences, reason);
             }
             PeerMessage::ReadIndexRequest { number, confirmation } => {
                 self.read_index_requested(from, number, confirmation);

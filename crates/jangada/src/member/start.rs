@@ -20,6 +20,8 @@ use super::hashes::replay::Replay;
 use super::hosted::Hosted;
 use super::leadership::availability::Availability;
 use super::leadership::priority::Claims;
+use super::leadership::slowness::Slowness;
+use super::leadership::suspicion::Suspicion;
 use super::leadership::timers::Timers;
 use super::leadership::transfer::Transfers;
 use super::log::OwnLog;
@@ -222,6 +224,8 @@ impl<M: StateMachine> Member<M> {
             timers,
             time,
             availability: Availability::new(now.monotonic_us),
+            suspicion: Suspicion::new(options.election_timeout_us),
+            slowness: Slowness::new(options.election_timeout_us),
             leader_last: None,
             leader_changes: 0,
             applying: Applying::default(),

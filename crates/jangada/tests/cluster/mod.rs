@@ -75,7 +75,16 @@ pub(crate) struct Cluster<M: Remembers> {
     pub(crate) slow_disk: Option<u64>,
     /// The member whose messages, in both directions, wait until this is `None` again.
     pub(crate) delayed: Option<u64>,
+    /// How long each batch takes on these members' logs.
+    pub(crate) sync_us: BTreeMap<u64, u64>,
+    /// The members whose processes stand still.
+    pub(crate) frozen: BTreeSet<u64>,
+    /// How long a message takes from one member to another. It never overtakes an earlier one.
+    pub(crate) transit_us: Box<dyn FnMut(u64, u64) -> u64>,
+    in_transit: BTreeMap<(u64, u64), VecDeque<(u64, PeerMessage)>>,
     proposed: u64,
+    /// When each command was proposed, and when its member has replied, by its number.
+    pub(crate) requests: BTreeMap<u64, (u64, Option<u64>)>,
     pub(crate) doubtful: BTreeMap<u64, u64>,
     /// Each command that was rejected: its member, and why.
     pub(crate) rejected: Vec<(u64, ProposeError)>,
@@ -96,12 +105,17 @@ impl<M: Remembers> Cluster<M> {
     }
 
     pub(crate) fn with(members: u64, options: Options) -> Cluster<M> {
+        Cluster::seeded(members, options, 0)
+    }
+
+    /// The members' random timers depend on the seed.
+    pub(crate) fn seeded(members: u64, options: Options, seed: u64) -> Cluster<M> {
         let mut cluster = Cluster {
             disks: (1..=members).map(|id| (id, Disks::default())).collect(),
             running: BTreeMap::new(),
             options,
             now_us: 0,
-            boots: 0,
+            boots: 100 * seed,
             sent: VecDeque::new(),
             no_snapshots: BTreeSet::new(),
             loses: |_| false,
@@ -113,7 +127,12 @@ impl<M: Remembers> Cluster<M> {
             is_full: false,
             slow_disk: None,
             delayed: None,
+            sync_us: BTreeMap::new(),
+            frozen: BTreeSet::new(),
+            transit_us: Box::new(|_, _| 0),
+            in_transit: BTreeMap::new(),
             proposed: 0,
+            requests: BTreeMap::new(),
             doubtful: BTreeMap::new(),
             rejected: Vec::new(),
             may_stop: BTreeSet::new(),
@@ -191,6 +210,7 @@ impl<M: Remembers> Cluster<M> {
     pub(crate) fn kill(&mut self, id: u64) {
         self.running.remove(&id);
         self.sent.retain(|(from, to, _)| *from != id && *to != id);
+        self.in_transit.retain(|(from, to), _| *from != id && *to != id);
         for process in self.running.values_mut() {
             process.driver.push(Event::PeerDown(NodeId(id)));
             process.driver.push(Event::ConnectionLost(NodeId(id)));
@@ -249,6 +269,7 @@ impl<M: Remembers> Cluster<M> {
     /// Proposes a command as a client of this member would, and does not wait.
     pub(crate) fn propose_on(&mut self, id: u64) {
         self.proposed += 1;
+        self.requests.insert(self.proposed, (self.now_us, None));
         let command = format!("command {:040}", self.proposed);
         let mut buffer = EntryBuilder::buffer(command.len());
         buffer.extend_from_slice(command.as_bytes());
@@ -256,6 +277,14 @@ impl<M: Remembers> Cluster<M> {
         let proposal_id = ProposalId { boot_id: process.boot_id, sequence: self.proposed };
         let builder = EntryBuilder::new(buffer, EntryType::Command, 1, GROUP, proposal_id);
         process.driver.push(Event::Propose(builder));
+    }
+
+    /// How long each command has taken that has had a reply, in the order of their proposals.
+    pub(crate) fn latencies_us(&self) -> Vec<u64> {
+        self.requests
+            .values()
+            .filter_map(|(began_us, ended_us)| Some((*ended_us)? - began_us))
+            .collect()
     }
 
     /// Waits until all running members have applied the same entries.
@@ -288,17 +317,33 @@ impl<M: Remembers> Cluster<M> {
         }
     }
 
+    /// As [`Cluster::pass`], but the clock stops exactly at that time.
+    pub(crate) fn pass_until(&mut self, end_us: u64) {
+        self.pass(end_us.saturating_sub(self.now_us));
+        self.now_us = end_us;
+    }
+
     /// Does everything that is due, and then advances the clock.
     pub(crate) fn round(&mut self) {
         let mut idle = true;
         for id in self.running.keys().copied().collect::<Vec<_>>() {
-            idle &= !self.step(id);
+            idle &= self.frozen.contains(&id) || !self.step(id);
         }
         for (from, to, message) in std::mem::take(&mut self.sent) {
             idle = false;
             if self.delayed.is_some_and(|id| id == from || id == to) {
                 self.sent.push_back((from, to, message));
             } else {
+                let due_us = self.now_us + (self.transit_us)(from, to);
+                self.in_transit.entry((from, to)).or_default().push_back((due_us, message));
+            }
+        }
+        let now_us = self.now_us;
+        for (from, to) in self.in_transit.keys().copied().collect::<Vec<_>>() {
+            while let Some(link) = self.in_transit.get_mut(&(from, to))
+                && let Some((_, message)) = link.pop_front_if(|(due_us, _)| *due_us <= now_us)
+            {
+                idle = false;
                 self.deliver(from, to, message);
             }
         }
@@ -306,12 +351,15 @@ impl<M: Remembers> Cluster<M> {
             self.now_us += 10;
             return;
         }
-        let works = self.running.values().flat_map(|p| p.works.iter().map(|(at, _)| *at));
-        let state_jobs = self.running.values().flat_map(|p| p.state_jobs.iter().map(|(at, _)| *at));
-        let next = self.running.values().map(|p| p.member().next_step_us());
-        let syncing = self.running.values().filter_map(|p| Some(p.syncing.as_ref()?.0));
-        let next = next.chain(works).chain(state_jobs).chain(syncing).min();
-        self.now_us = next.unwrap_or(0).max(self.now_us + 1);
+        let awake =
+            || self.running.iter().filter(|(id, _)| !self.frozen.contains(id)).map(|(_, p)| p);
+        let works = awake().flat_map(|p| p.works.iter().map(|(at, _)| *at));
+        let state_jobs = awake().flat_map(|p| p.state_jobs.iter().map(|(at, _)| *at));
+        let next = awake().map(|p| p.member().next_step_us());
+        let syncing = awake().filter_map(|p| Some(p.syncing.as_ref()?.0));
+        let arriving = self.in_transit.values().filter_map(|link| Some(link.front()?.0));
+        let next = next.chain(works).chain(state_jobs).chain(syncing).chain(arriving).min();
+        self.now_us = next.unwrap_or(self.now_us + 1_000).max(self.now_us + 1);
     }
 
     fn deliver(&mut self, from: u64, to: u64, message: PeerMessage) {
@@ -435,6 +483,11 @@ impl<M: Remembers> driver::Process for Stepping<'_, M> {
             Response::Proposal { outcome: Err(reason), .. } => {
                 self.cluster.rejected.push((self.id, reason))
             }
+            Response::Proposal { sequence, outcome: Ok(_) } => {
+                if let Some((_, ended_us)) = self.cluster.requests.get_mut(&sequence) {
+                    assert_eq!(ended_us.replace(self.cluster.now_us), None, "applied once");
+                }
+            }
             Response::LeftLeadership => {
                 self.cluster.may_stop.insert(self.id);
             }
@@ -451,8 +504,9 @@ impl<M: Remembers> Io for Stepping<'_, M> {
     fn write(&mut self, batch: LogBatch) {
         Log::append(&mut self.process().wal, &batch).expect("in memory");
         let event = Event::LogWritten(LogWritten { number: batch.number, last: batch.last });
-        if self.cluster.slow_disk == Some(self.id) {
-            self.process().syncing = Some((self.cluster.now_us + SLOW_SYNC_US, event));
+        let slow_us = (self.cluster.slow_disk == Some(self.id)).then_some(SLOW_SYNC_US);
+        if let Some(sync_us) = slow_us.or(self.cluster.sync_us.get(&self.id).copied()) {
+            self.process().syncing = Some((self.cluster.now_us + sync_us, event));
         } else {
             self.process().driver.push(event);
         }

@@ -226,7 +226,7 @@ fn an_invalid_message_of_a_hosted_group_is_counted_and_leaves_no_gap() {
         proposal_id: Default::default(),
         payload: Bytes::from("command"),
     };
-    let message = PeerMessage::Forward(vec![proposal]);
+    let message = PeerMessage::Forward { term: None, proposals: vec![proposal] };
     let [invalid, valid] = [(); 2].map(|()| {
         one.links.send(NodeId(2), HOSTED, &message).expect("the peer is up");
         one.sent.try_recv().expect("it was sent")

@@ -208,6 +208,13 @@ impl Outgoing {
         self.queue.push(peer_identity.version, route, message)
     }
 
+    /// The bytes that [`Outgoing::push_routed`] would queue, if it would queue any.
+    pub(crate) fn encode(&self, route: Route, message: &PeerMessage) -> Option<Bytes> {
+        let version = self.peer_identity.as_ref()?.version;
+        let encoded = wire::encode_as(version, route, message).ok();
+        encoded.filter(|_| wire::has_message(version, message))
+    }
+
     /// The bytes that wait to be sent.
     #[must_use]
     pub fn queue(&self) -> &SendQueue {

@@ -5,6 +5,7 @@ use std::future::{Future, poll_fn};
 use std::io::ErrorKind;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 
 use jangada_raft::NodeId;
@@ -43,7 +44,7 @@ struct DialFailure {
 /// A dialled connection whose handshake has succeeded.
 struct Connected {
     peer_identity: PeerIdentity,
-    link: Rc<Link>,
+    link: Arc<Link>,
     session: Outgoing,
     address: String,
     began: DialStart,
@@ -122,7 +123,7 @@ async fn connect(
         let attempt = run_handshake(shared, peer, class, &address);
         let failure = match timeout(shared.limits.handshake_timeout, attempt).await {
             Ok(Ok((peer_identity, link, session))) => {
-                let (link, began) = (Rc::new(link), dial.began);
+                let (link, began) = (Arc::new(link), dial.began);
                 return Ok(Connected { peer_identity, link, session, address, began });
             }
             Ok(Err(error)) => error,
@@ -220,7 +221,7 @@ async fn run_handshake(
 /// Makes the connection available for sending, and watches it until it breaks.
 async fn keep_open(shared: &Shared, connected: Connected) {
     let Connected { peer_identity, link, session, address, began } = connected;
-    match shared.register_outgoing(peer_identity, (&address, began), Rc::clone(&link), session) {
+    match shared.register_outgoing(peer_identity, (&address, began), Arc::clone(&link), session) {
         Ok(waker) => {
             let refusal = watch(shared, peer_identity, &link, &waker).await;
             shared.outgoing_closed(peer_identity.member, peer_identity.class, refusal.as_ref());

@@ -2,10 +2,11 @@
 //!
 //! At most one buffer of secured bytes waits here for the socket ([`Link::is_pending`]).
 
-use std::cell::RefCell;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use socket2::SockRef;
 use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
 
@@ -14,7 +15,13 @@ use crate::security::Secured;
 /// The socket of a dialled connection, with its TLS state if it has one.
 pub(super) struct Link {
     stream: TcpStream,
-    secured: Option<RefCell<Box<dyn Secured>>>,
+    secured: Option<Mutex<Box<dyn Secured>>>,
+    /// Whether the written bytes end with a whole message. A writer holds this lock.
+    is_between_messages: Mutex<bool>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The socket, for non-blocking reads and writes.
@@ -27,7 +34,7 @@ impl Link {
         stream: TcpStream,
         secured: Option<Box<dyn Secured>>,
     ) -> io::Result<Link> {
-        let Some(mut secured) = secured else { return Ok(Link { stream, secured: None }) };
+        let Some(mut secured) = secured else { return Ok(Link::new(stream, None)) };
         loop {
             while secured.wants_write() {
                 match secured.write_secured(&mut Raw(&stream)) {
@@ -39,7 +46,7 @@ impl Link {
                 }
             }
             if !secured.is_handshaking() {
-                return Ok(Link { stream, secured: Some(RefCell::new(secured)) });
+                return Ok(Link::new(stream, Some(secured)));
             }
             stream.readable().await?;
             match secured.read_secured(&mut Raw(&stream)) {
@@ -55,6 +62,30 @@ impl Link {
         }
     }
 
+    fn new(stream: TcpStream, secured: Option<Box<dyn Secured>>) -> Link {
+        Link { stream, secured: secured.map(Mutex::new), is_between_messages: Mutex::new(false) }
+    }
+
+    /// Keeps other threads from writing. The holder must say whether it has ended with a message.
+    pub(super) fn lock_for_writing(&self) -> MutexGuard<'_, bool> {
+        lock(&self.is_between_messages)
+    }
+
+    /// Writes a small message from any thread, unless another one is written only in part.
+    pub(super) fn interject(&self, message: &[u8]) {
+        let mut is_between_messages = self.lock_for_writing();
+        if !*is_between_messages {
+            return;
+        }
+        // The owner of the connection notices a failure by itself.
+        let Ok(count) = self.try_write_vectored(&[IoSlice::new(message)]) else { return };
+        if count < message.len() {
+            // Nothing can follow a part of a message, so the connection is dialled again.
+            *is_between_messages = false;
+            let _ = SockRef::from(&self.stream).shutdown(Shutdown::Both);
+        }
+    }
+
     /// `None` if the connection is broken.
     pub(super) fn peer_address(&self) -> Option<SocketAddr> {
         self.stream.peer_addr().ok()
@@ -62,13 +93,13 @@ impl Link {
 
     /// Whether accepted bytes are still missing in the socket.
     pub(super) fn is_pending(&self) -> bool {
-        self.secured.as_ref().is_some_and(|secured| secured.borrow().wants_write())
+        self.secured.as_ref().is_some_and(|secured| lock(secured).wants_write())
     }
 
     /// Writes buffered TLS records, as far as the socket accepts them.
     pub(super) fn flush(&self) -> io::Result<()> {
         let Some(secured) = &self.secured else { return Ok(()) };
-        let mut secured = secured.borrow_mut();
+        let mut secured = lock(secured);
         while secured.wants_write() {
             match secured.write_secured(&mut Raw(&self.stream)) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -93,7 +124,7 @@ impl Link {
         if self.is_pending() {
             return Err(ErrorKind::WouldBlock.into());
         }
-        let count = secured.borrow_mut().write(slices)?;
+        let count = lock(secured).write(slices)?;
         self.flush()?;
         Ok(count)
     }
@@ -101,7 +132,7 @@ impl Link {
     /// Reads plain bytes without waiting; 0 at the end of the connection.
     pub(super) fn try_read(&self, bytes: &mut [u8]) -> io::Result<usize> {
         let Some(secured) = &self.secured else { return self.stream.try_read(bytes) };
-        let mut secured = secured.borrow_mut();
+        let mut secured = lock(secured);
         loop {
             match secured.read(bytes) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -117,7 +148,7 @@ impl Link {
     pub(super) async fn ready(&self, interest: Interest) -> io::Result<Ready> {
         if interest.is_readable()
             && let Some(secured) = &self.secured
-            && secured.borrow_mut().readable() > 0
+            && lock(secured).readable() > 0
         {
             return Ok(Ready::READABLE);
         }

@@ -28,6 +28,7 @@ mod pending;
 mod probe;
 mod refusals;
 mod socket;
+mod stand_in;
 mod state;
 
 use std::borrow::Borrow;

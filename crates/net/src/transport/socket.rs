@@ -53,6 +53,8 @@ fn write_once(link: &Link, queue: &SendQueue) -> std::io::Result<usize> {
 
 /// Writes from the queue until it is empty or the socket is full. Never waits.
 pub(super) fn write(link: &Link, queue: &mut SendQueue) -> std::io::Result<()> {
+    let mut is_between_messages = link.lock_for_writing();
+    *is_between_messages = false;
     while !queue.is_empty() {
         match write_once(link, queue) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -62,5 +64,6 @@ pub(super) fn write(link: &Link, queue: &mut SendQueue) -> std::io::Result<()> {
             Err(error) => return Err(error),
         }
     }
+    *is_between_messages = true;
     link.flush()
 }

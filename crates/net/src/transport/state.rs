@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::link::Link;
 use super::pending::{Pending, site};
 use super::refusals::{By, RefusalKey, Refusals};
+use super::stand_in::StandIn;
 use super::{
     DownReason, EventHandler, PeerStats, SendError, TransportConfig, TransportEvent,
     TransportLimits, dial, socket,
@@ -58,6 +59,7 @@ pub(super) struct Shared {
     /// The moment from which the table's times count.
     began: Instant,
     state: RefCell<State>,
+    stand_in: StandIn,
     /// This state, for the tasks that it starts.
     this: Weak<Shared>,
 }
@@ -107,7 +109,7 @@ struct PeerState {
 
 /// A dialled connection after its handshake.
 struct OpenConnection {
-    link: Rc<Link>,
+    link: Arc<Link>,
     session: Outgoing,
     condition: Condition,
     /// Whether the connection is in [`State::dirty`].
@@ -173,6 +175,7 @@ impl Shared {
             table: RefCell::new(PeerTable::new(config)),
             began: Instant::now(),
             state: RefCell::new(state),
+            stand_in: StandIn::default(),
             this: this.clone(),
         })
     }
@@ -289,6 +292,7 @@ impl Shared {
     /// Aborts all tasks and drops the event handler.
     pub(super) fn stop(&self) {
         let handler = self.handler.borrow_mut().take();
+        self.stand_in.stop();
         {
             let mut state = self.state.borrow_mut();
             state.dirty.clear();
@@ -334,6 +338,11 @@ impl Shared {
         let pushed = match &mut peer.open[class as usize] {
             None => Err(SendError::NotConnected),
             Some(open) => {
+                if let PeerMessage::Pulse { interval_us } = *message {
+                    let interval = Duration::from_micros(interval_us.into());
+                    let encode = || open.session.encode(route, message);
+                    self.stand_in.pulse_sent(to, &open.link, interval, encode);
+                }
                 open.session.push_routed(route, message).map_err(SendError::from).map(|()| {
                     if !std::mem::replace(&mut open.dirty, true) {
                         state.dirty.push((to, class));
@@ -436,7 +445,7 @@ impl Shared {
         &self,
         peer_identity: PeerIdentity,
         (address, began): (&str, DialStart),
-        link: Rc<Link>,
+        link: Arc<Link>,
         session: Outgoing,
     ) -> Result<Rc<Notify>, Refusal> {
         let waker = Rc::new(Notify::new());

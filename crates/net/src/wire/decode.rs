@@ -190,8 +190,19 @@ fn decode_body(
             recovering: fields.recovering()?,
         }),
         kind::TIMEOUT_NOW => Message::TimeoutNow(TimeoutNow { term: fields.term()? }),
-        kind::FORWARD => return forward(fields, payloads),
-        kind::FORWARD_REFUSED => return forward_refused(fields),
+        kind::FORWARD => return forward(None, fields, payloads),
+        kind::FORWARD_IN_TERM => return forward(Some(fields.term()?), fields, payloads),
+        kind::FORWARD_REFUSED => return forward_refused(None, fields),
+        kind::FORWARD_IN_TERM_REFUSED => return forward_refused(Some(fields.term()?), fields),
+        kind::PULSE => {
+            let interval_us = fields.u32()?;
+            fields.zero(4)?;
+            return Ok(PeerMessage::Pulse { interval_us });
+        }
+        kind::SLOW_LEADER => {
+            let (term, leader_us, quorum_us) = (fields.term()?, fields.u32()?, fields.u32()?);
+            return Ok(PeerMessage::SlowLeader { term, leader_us, quorum_us });
+        }
         kind::READ_INDEX_REQUEST => return read_index_request(fields),
         kind::READ_INDEX_RESPONSE => return read_index_response(fields),
         kind::SNAPSHOT_WANTED..=kind::SNAPSHOT_REFUSED => {
@@ -335,7 +346,11 @@ fn append_response(fields: &mut Fields<'_>) -> Result<AppendResponse, DecodeErro
 }
 
 /// Decodes forwarded proposals, and verifies the checksum of each payload.
-fn forward(fields: &mut Fields<'_>, payloads: &mut Bytes) -> Result<PeerMessage, DecodeError> {
+fn forward(
+    term: Option<Term>,
+    fields: &mut Fields<'_>,
+    payloads: &mut Bytes,
+) -> Result<PeerMessage, DecodeError> {
     let count = fields.count()?;
     fields.zero(4)?;
     // Allocates for the bytes that are there, and not for the claimed number.
@@ -357,10 +372,13 @@ fn forward(fields: &mut Fields<'_>, payloads: &mut Bytes) -> Result<PeerMessage,
         }
         proposals.push(Proposal { kind, version, proposal_id, payload });
     }
-    Ok(PeerMessage::Forward(proposals))
+    Ok(PeerMessage::Forward { term, proposals })
 }
 
-fn forward_refused(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
+fn forward_refused(
+    term: Option<Term>,
+    fields: &mut Fields<'_>,
+) -> Result<PeerMessage, DecodeError> {
     let reason = match fields.u8()? {
         0 => ForwardRefusal::NotLeader,
         1 => ForwardRefusal::Busy,
@@ -374,7 +392,7 @@ fn forward_refused(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> 
     for _ in 0..count {
         sequences.push(fields.u64()?);
     }
-    Ok(PeerMessage::ForwardRefused { boot_id, sequences, reason })
+    Ok(PeerMessage::ForwardRefused { term, boot_id, sequences, reason })
 }
 
 fn read_index_request(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {

@@ -65,13 +65,13 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
             check_entries(&request.range, entries)?;
             APPEND_BYTES + TERM_START_BYTES * request.range.term_starts.len()
         }
-        PeerMessage::Forward(proposals) => {
+        PeerMessage::Forward { term, proposals } => {
             check_count(proposals.len())?;
-            8 + PROPOSAL_BYTES * proposals.len()
+            term.map_or(0, |_| 8) + 8 + PROPOSAL_BYTES * proposals.len()
         }
-        PeerMessage::ForwardRefused { sequences, .. } => {
+        PeerMessage::ForwardRefused { term, sequences, .. } => {
             check_count(sequences.len())?;
-            16 + 8 * sequences.len()
+            term.map_or(0, |_| 8) + 16 + 8 * sequences.len()
         }
         PeerMessage::Snapshot(message) => snapshot::fixed_bytes(message)?,
         PeerMessage::EntriesRequest { .. } => 24,
@@ -85,7 +85,8 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
         PeerMessage::ReadIndexResponse { .. } | PeerMessage::LeadershipClaim { .. } => 24,
         PeerMessage::ClaimDeclined { .. } | PeerMessage::BootCount(_) => 8,
         PeerMessage::Comparison(_) => super::comparison::BYTES,
-        PeerMessage::Ping { .. } => 16,
+        PeerMessage::Pulse { .. } => 8,
+        PeerMessage::Ping { .. } | PeerMessage::SlowLeader { .. } => 16,
         PeerMessage::Pong(_) => 32,
         PeerMessage::Padding => PADDING_BYTES,
         // Rare, so the cost of encoding it twice does not matter.
@@ -125,8 +126,12 @@ pub fn encode_head(route: Route, message: &PeerMessage, size: Size, out: &mut By
     match message {
         PeerMessage::Raft(message) => put_raft(message, out),
         PeerMessage::Append { request, .. } => put_append(request, out),
-        PeerMessage::Forward(proposals) => put_proposals(proposals, out),
-        PeerMessage::ForwardRefused { boot_id, sequences, reason } => {
+        PeerMessage::Forward { term, proposals } => {
+            term.inspect(|term| out.put_u64_le(term.0));
+            put_proposals(proposals, out);
+        }
+        PeerMessage::ForwardRefused { term, boot_id, sequences, reason } => {
+            term.inspect(|term| out.put_u64_le(term.0));
             out.put_u8(*reason as u8);
             out.put_bytes(0, 3);
             out.put_u32_le(u32::try_from(sequences.len()).expect("measure has checked the size"));
@@ -171,6 +176,12 @@ pub fn encode_head(route: Route, message: &PeerMessage, size: Size, out: &mut By
         PeerMessage::Padding => out.put_bytes(0, PADDING_BYTES),
         PeerMessage::Comparison(message) => super::comparison::encode(*message, out),
         PeerMessage::BootCount(count) => out.put_u64_le(u64::from(*count)),
+        PeerMessage::Pulse { interval_us } => out.put_u64_le(u64::from(*interval_us)),
+        PeerMessage::SlowLeader { term, leader_us, quorum_us } => {
+            out.put_u64_le(term.0);
+            out.put_u32_le(*leader_us);
+            out.put_u32_le(*quorum_us);
+        }
         PeerMessage::HashRequest { index } => out.put_u64_le(index.0),
         PeerMessage::HashResponse { index, hash } | PeerMessage::HashDiffers { index, hash } => {
             out.put_u64_le(index.0);
@@ -205,8 +216,12 @@ fn kind_of(message: &PeerMessage) -> u8 {
         PeerMessage::Raft(Message::HeartbeatResponse(_)) => kind::HEARTBEAT_RESPONSE,
         PeerMessage::Raft(Message::TimeoutNow(_)) => kind::TIMEOUT_NOW,
         PeerMessage::Raft(Message::AppendRequest(_)) | PeerMessage::Append { .. } => kind::APPEND,
-        PeerMessage::Forward(_) => kind::FORWARD,
-        PeerMessage::ForwardRefused { .. } => kind::FORWARD_REFUSED,
+        PeerMessage::Forward { term: None, .. } => kind::FORWARD,
+        PeerMessage::Forward { .. } => kind::FORWARD_IN_TERM,
+        PeerMessage::ForwardRefused { term: None, .. } => kind::FORWARD_REFUSED,
+        PeerMessage::ForwardRefused { .. } => kind::FORWARD_IN_TERM_REFUSED,
+        PeerMessage::Pulse { .. } => kind::PULSE,
+        PeerMessage::SlowLeader { .. } => kind::SLOW_LEADER,
         PeerMessage::ReadIndexRequest { .. } => kind::READ_INDEX_REQUEST,
         PeerMessage::ReadIndexResponse { .. } => kind::READ_INDEX_RESPONSE,
         PeerMessage::HashRequest { .. } => kind::HASH_REQUEST,

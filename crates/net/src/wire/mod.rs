@@ -129,6 +129,10 @@ mod kind {
     pub(super) const PADDING: u8 = 43;
     pub(super) const BOOT_COUNT: u8 = 44;
     pub(super) const COMPARISON: u8 = 45;
+    pub(super) const FORWARD_IN_TERM: u8 = 46;
+    pub(super) const FORWARD_IN_TERM_REFUSED: u8 = 47;
+    pub(super) const PULSE: u8 = 48;
+    pub(super) const SLOW_LEADER: u8 = 49;
 }
 
 /// The payloads of a message, in the order in which they follow the fixed part.
@@ -140,7 +144,7 @@ pub fn payloads(message: &PeerMessage) -> impl Iterator<Item = &Bytes> {
         _ => &[],
     };
     let proposals = match message {
-        PeerMessage::Forward(proposals) => proposals.as_slice(),
+        PeerMessage::Forward { proposals, .. } => proposals.as_slice(),
         _ => &[],
     };
     let chunk = match message {

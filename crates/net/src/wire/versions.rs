@@ -1,6 +1,6 @@
 //! Converts messages between protocol versions.
 //!
-//! Version 2 differs from version 1 only by one further message. To test the conversion, the
+//! Version 2 differs from version 1 only by further messages. To test the conversion, the
 //! feature `next-wire` adds an incompatible version: type numbers are 64 higher, and the bytes of
 //! the group are reversed. It is used only if the [`Identity`](crate::handshake::Identity) supports
 //! it.
@@ -44,7 +44,15 @@ pub fn decode_as(version: u16, bytes: Bytes) -> Result<(Route, PeerMessage), Dec
 
 /// Whether `version` has this kind of message. A peer would close the connection at any other.
 pub(crate) fn has_message(version: u16, message: &PeerMessage) -> bool {
-    version >= 2 || !matches!(message, PeerMessage::BootCount(_) | PeerMessage::Comparison(_))
+    match message {
+        PeerMessage::BootCount(_)
+        | PeerMessage::Comparison(_)
+        | PeerMessage::Forward { term: Some(_), .. }
+        | PeerMessage::ForwardRefused { term: Some(_), .. }
+        | PeerMessage::Pulse { .. }
+        | PeerMessage::SlowLeader { .. } => version >= 2,
+        _ => true,
+    }
 }
 
 /// Converts header and fixed part from the newest version to `version`.

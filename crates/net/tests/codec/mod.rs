@@ -175,12 +175,20 @@ fn any_message() -> impl Strategy<Value = PeerMessage> {
         Just(ForwardRefusal::NoSpace)
     ];
     let sequences = prop::collection::vec(any::<u64>(), 0..20);
+    let term = || prop::option::of((0..1_u64 << 62).prop_map(Term));
     prop_oneof![
         4 => raft().prop_map(PeerMessage::Raft),
         3 => entries(),
-        3 => prop::collection::vec(proposal(), 0..10).prop_map(PeerMessage::Forward),
-        1 => (any::<u64>(), sequences, reason).prop_map(|(boot_id, sequences, reason)| {
-            PeerMessage::ForwardRefused { boot_id, sequences, reason }
+        3 => (term(), prop::collection::vec(proposal(), 0..10))
+            .prop_map(|(term, proposals)| PeerMessage::Forward { term, proposals }),
+        1 => (term(), any::<u64>(), sequences, reason).prop_map(
+            |(term, boot_id, sequences, reason)| {
+                PeerMessage::ForwardRefused { term, boot_id, sequences, reason }
+            }
+        ),
+        1 => any::<u32>().prop_map(|interval_us| PeerMessage::Pulse { interval_us }),
+        1 => (log_id(), any::<[u32; 2]>()).prop_map(|(LogId { term, .. }, [leader_us, quorum_us])| {
+            PeerMessage::SlowLeader { term, leader_us, quorum_us }
         }),
         1 => (any::<u64>(), prop::option::of((0..1_u64 << 62, 0..1_u64 << 62))).prop_map(
             |(number, said)| {
@@ -457,6 +465,7 @@ fn entries_of_another_group_are_refused() {
 #[test]
 fn messages_beyond_a_limit_are_not_sent() {
     let many = PeerMessage::ForwardRefused {
+        term: None,
         boot_id: 1,
         sequences: vec![1; wire::PROPOSALS_MAX + 1],
         reason: ForwardRefusal::Busy,
@@ -471,7 +480,7 @@ fn messages_beyond_a_limit_are_not_sent() {
         proposal_id: ProposalId::default(),
         payload,
     };
-    let large = PeerMessage::Forward(vec![proposal.clone(), proposal]);
+    let large = PeerMessage::Forward { term: None, proposals: vec![proposal.clone(), proposal] };
     assert_eq!(wire::measure(&large), Err(EncodeError::Payload(wire::PAYLOAD_BYTES_MAX + 2)));
 }
 

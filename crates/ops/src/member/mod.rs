@@ -474,6 +474,9 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
             term: status.soft_state.term.0,
             leader: status.soft_state.leader.map(|leader| leader.0),
             can_serve: status.can_serve && !is_cut_off,
+            had_leader_lately: status.leader_contact_us.is_some_and(|contact_us| {
+                Duration::from_micros(status.now_us - contact_us) < member.election_timeout
+            }),
             commit_index: status.commit.0,
             applied_index: status.applied_state.applied.index.0,
             startup: self.startup(),

@@ -4,7 +4,7 @@
 //! no lease early, it counts from the remaining TTL in the store plus one election timeout, during
 //! which the previous leader may have confirmed renewals. Frequent elections would then keep a long
 //! lease alive for ever, so the leader regularly writes the remaining TTL to the log as a
-//! *checkpoint*.
+//! *checkpoint*. A former leader that still runs also passes on what remains ([`Handover`]).
 //!
 //! Invariants:
 //! 1. The lessor counts only after applying an entry of its own term. Until then, its store may
@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jangada_kv::{Lease, LeaseChange, LeaseCommand, LeaseUid, ReadHandle};
+use jangada_ops::{Handover, Remainder};
 
 /// The most leases that one entry revokes. With one key each, that blocks other writes for about a
 /// millisecond. The next batch waits for the commit, so that other writes can go in between.
@@ -69,6 +70,8 @@ pub struct Lessor {
     checkpoint_interval_us: u64,
     /// The countdowns, while this member leads.
     leading: Option<Leading>,
+    /// What remained when this member last stopped counting, until the driver takes it.
+    handover: Option<Handover>,
     /// The number of the newest proposal.
     last_proposal: u64,
     expired: u64,
@@ -78,6 +81,8 @@ pub struct Lessor {
 #[derive(Debug)]
 struct Leading {
     term: u64,
+    /// The lease time of the last step.
+    now_us: u64,
     checkpoint_interval_us: u64,
     /// All leases, by ID.
     leases: BTreeMap<i64, CountedLease>,
@@ -101,6 +106,8 @@ struct CountedLease {
     checkpoint_us: Option<u64>,
     /// Whether its expiry has been proposed (invariant 2).
     ending: bool,
+    /// Whether it is from an earlier term, and this leader has not renewed it.
+    is_inherited: bool,
     /// The number of a checkpoint proposal with an unknown outcome.
     checkpoint_in_flight: Option<u64>,
 }
@@ -128,6 +135,7 @@ impl Lessor {
             election_timeout_us: micros(election_timeout),
             checkpoint_interval_us: micros(CHECKPOINT_INTERVAL),
             leading: None,
+            handover: None,
             last_proposal: 0,
             expired: 0,
         }
@@ -160,6 +168,7 @@ impl Lessor {
             self.lead(now_us, leads_in, store);
         }
         let Some(leading) = &mut self.leading else { return };
+        leading.now_us = now_us;
         match store.lease_changes() {
             Some(changes) => {
                 changes.into_iter().for_each(|change| leading.apply_change(now_us, change))
@@ -218,8 +227,31 @@ impl Lessor {
             leading.awaiting_full_ttl.insert(id); // invariant 3
             return Renewal::Wait;
         }
+        counted.is_inherited = false;
         leading.set_deadline(now_us, id, ttl, 0);
         Renewal::Renewed(ttl)
+    }
+
+    /// What remained of the leases when this member stopped leading, once.
+    pub(crate) fn take_handover(&mut self) -> Option<Handover> {
+        self.handover.take()
+    }
+
+    /// Shortens the leases in a former leader's call. Returns whether this leader may accept it.
+    pub(crate) fn take_over(&mut self, now_us: u64, call: &[u8]) -> bool {
+        let Some(leading) = &mut self.leading else { return false };
+        let Some(remainders) = Handover::accept(call, leading.term) else { return false };
+        for Remainder { id, instance, left } in remainders {
+            let left_us = micros(left).saturating_add(self.election_timeout_us);
+            let is_shorter = |counted: &CountedLease| {
+                let is_untouched = counted.is_inherited && counted.lease.uid.granted == instance;
+                is_untouched && now_us.saturating_add(left_us) < counted.deadline_us
+            };
+            if leading.leases.get(&id).is_some_and(is_shorter) {
+                leading.set_deadline(now_us, id, 0, left_us);
+            }
+        }
+        true
     }
 
     /// The remaining seconds; `None` for an unknown lease, or if this member does not lead.
@@ -237,13 +269,15 @@ impl Lessor {
 
     /// Starts counting for the term `leads_in`, or stops if that is `None`.
     fn lead(&mut self, now_us: u64, leads_in: Option<u64>, store: &ReadHandle) {
+        let former = self.leading.take();
         let Some(term) = leads_in else {
-            self.leading = None;
+            self.handover = former.map(|former| former.into_handover(self.election_timeout_us));
             store.unsubscribe_from_leases();
             return;
         };
         let mut leading = Leading {
             term,
+            now_us,
             checkpoint_interval_us: self.checkpoint_interval_us,
             leases: BTreeMap::new(),
             due: BTreeSet::new(),
@@ -256,17 +290,32 @@ impl Lessor {
             leading.add(lease);
             leading.set_deadline(now_us, lease.uid.id, lease.remaining, self.election_timeout_us);
         }
+        leading.leases.values_mut().for_each(|counted| counted.is_inherited = true);
         self.leading = Some(leading);
     }
 }
 
 impl Leading {
+    /// Leaves out the `grace_us` that inherited leases have had, which would otherwise add up.
+    fn into_handover(self, grace_us: u64) -> Handover {
+        let remainder = |counted: CountedLease| {
+            let LeaseUid { id, granted } = counted.lease.uid;
+            let spent_us = self.now_us + if counted.is_inherited { grace_us } else { 0 };
+            let left = Duration::from_micros(counted.deadline_us.saturating_sub(spent_us));
+            Remainder { id, instance: granted, left }
+        };
+        let mut remainders: Vec<Remainder> = self.leases.into_values().map(remainder).collect();
+        remainders.sort_by_key(|remainder| remainder.left);
+        Handover { term: self.term, remainders }
+    }
+
     fn add(&mut self, lease: Lease) {
         let counted = CountedLease {
             lease,
             deadline_us: 0,
             checkpoint_us: None,
             ending: false,
+            is_inherited: false,
             checkpoint_in_flight: None,
         };
         self.leases.insert(lease.uid.id, counted);

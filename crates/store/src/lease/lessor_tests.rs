@@ -312,3 +312,28 @@ fn leases_expire_eventually_and_never_early() {
         assert!(world.leases().is_empty(), "seed {seed}");
     }
 }
+
+#[test]
+fn a_handover_shortens_only_what_the_next_leader_has_not_renewed_or_granted_anew() {
+    let mut world = World::new();
+    // The first lease is inherited, and its election timeout is not passed on.
+    world.grant(1, 10);
+    world.step();
+    (2..=3).for_each(|id| world.grant(id, 10));
+    world.step();
+    world.after(6);
+    world.lessor.step(0, None, &world.machine.reader(), &mut world.proposals);
+    let call = world.lessor.take_handover().unwrap().calls().next().unwrap();
+
+    world.apply(&Command::Lease(LeaseCommand::Revoke { id: 3 }));
+    world.grant(3, 10);
+    world.change_leader();
+    assert_eq!(world.renew(2), Renewal::Renewed(10));
+    assert!(world.lessor.take_over(world.now_us, &call));
+    let remaining = [1, 2, 3].map(|id| world.lessor.remaining(world.now_us, id).unwrap());
+    assert_eq!(remaining, [5, 10, 10]);
+
+    world.change_leader();
+    world.step();
+    assert!(!world.lessor.take_over(world.now_us, &call), "a leader in between may have renewed");
+}

@@ -134,12 +134,28 @@ pub(crate) async fn accept_touches(context: Arc<Context>, call: Bytes) -> Option
     Some(context.service.with(|service| service.accept_touches(&call, term, now)))
 }
 
-/// Ends the sessions whose time is up, while this member leads.
+/// Answers the leader call in which the last leader passes on what remained of the sessions.
+pub(crate) async fn take_over(context: Arc<Context>, call: Bytes) -> Option<Bytes> {
+    context.handle().read_barrier().await.ok()?;
+    let member = context.member();
+    let (term, now, grace) = (member.leads_in()?, member.lease_time(), member.election_timeout());
+    context.service.with(|service| service.take_over(&call, term, now, grace))
+}
+
+/// Ends the sessions whose time is up while this member leads, and then hands the others over.
 pub(crate) async fn expire_sessions(context: &Context) {
+    let mut leadership = context.handle().leadership();
     loop {
-        tokio::time::sleep(TICK).await;
+        // A leader that stops after a transfer has no time to wait for the next tick.
+        tokio::select! {
+            () = tokio::time::sleep(TICK) => {}
+            Some(_) = leadership.changed() => {}
+        }
         let term = context.member().leads_in();
         let now = context.member().lease_time();
+        if let Some(handover) = context.service.with(|service| service.hand_over(term)) {
+            tokio::task::spawn_local(handover.send(context.handle().clone()));
+        }
         context.service.with(|service| service.close_silent_readers(TokioRuntime.now()));
         for command in context.service.with(|service| service.expire(term, now)) {
             // The result is not needed, because the service repeats an expiry that has not been

@@ -5,7 +5,8 @@
 //! *touch*. Touches stay out of the log: a member sends many in one leader call, and the leader
 //! confirms its role before it accepts them. The leader counts by its
 //! [lease time](jangada_ops::LocalMember::lease_time), which stands still while no touch can be
-//! taken. A new leader gives every session its full timeout again.
+//! taken. A new leader gives every session its full timeout again, unless the former one passes on
+//! what remains ([`Handover`]).
 //!
 //! A lock must not pass to another client while its holder still believes that it holds the lock.
 //! Clients give up a connection after two thirds of the timeout without a byte from the server. So
@@ -35,6 +36,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use jangada_ops::{Handover, Remainder};
 
 use super::Service;
 use super::connection::{Connection, ConnectionId, Phase};
@@ -191,6 +193,11 @@ pub(super) struct Countdown {
     /// The sessions that have a new owner, and need a new deadline. Applying a command reads no
     /// clock, so the next call of `lead` sets those deadlines.
     restarted: Vec<i64>,
+    /// The sessions from earlier terms that have been neither touched nor moved in this one, each
+    /// with the grace that a handover has added. That is not passed on, or it would add up.
+    inherited: BTreeMap<i64, Duration>,
+    /// The last lease time at which this member is known to have led.
+    now: Duration,
 }
 
 impl Countdown {
@@ -203,6 +210,7 @@ impl Countdown {
     /// Drops a session's deadline, and the record that its expiry was proposed.
     pub(super) fn forget(&mut self, session: i64) {
         self.expiring.remove(&session);
+        self.inherited.remove(&session);
         if let Some(deadline) = self.deadlines.remove(&session) {
             self.queue.remove(&(deadline, session));
         }
@@ -213,8 +221,10 @@ impl Countdown {
     fn lead(&mut self, term: u64, state: &State, now: Duration) {
         if self.term != Some(term) {
             let restarted = state.sessions().keys().copied().collect();
-            *self = Countdown { term: Some(term), restarted, ..Countdown::default() };
+            let inherited = state.sessions().keys().map(|id| (*id, Duration::ZERO)).collect();
+            *self = Countdown { term: Some(term), restarted, inherited, ..Countdown::default() };
         }
+        self.now = now;
         for id in std::mem::take(&mut self.restarted) {
             if let Some(session) = state.sessions().get(&id) {
                 let grace = if session.owner == 0 { MOVE_GRACE } else { Duration::ZERO };
@@ -226,6 +236,7 @@ impl Countdown {
     /// Postpones a deadline, but never brings it forward. The age of a touch includes pauses, which
     /// the lease time leaves out.
     fn extend(&mut self, session: i64, deadline: Duration) {
+        self.inherited.remove(&session);
         if self.deadlines.get(&session).is_none_or(|known| *known < deadline) {
             self.set(session, deadline);
         }
@@ -317,6 +328,48 @@ impl Service {
             verdicts.push(alive.is_some().into());
         }
         verdicts.into()
+    }
+
+    /// Stops counting if this member no longer leads, and returns what remained of the sessions.
+    /// Call it before [`Service::expire`], with the same `term`.
+    pub fn hand_over(&mut self, term: Option<u64>) -> Option<Handover> {
+        let led_in = self.countdown.term.filter(|_| term.is_none())?;
+        let Countdown { queue, now, inherited, .. } = std::mem::take(&mut self.countdown);
+
+        // A session that has moved since has no deadline, so each owner is the one counted.
+        let remainder = |(deadline, id): (Duration, i64)| {
+            let instance = self.state.sessions().get(&id)?.owner;
+            let grace = inherited.get(&id).copied().unwrap_or_default();
+            Some(Remainder { id, instance, left: deadline.saturating_sub(now + grace) })
+        };
+        Some(Handover {
+            term: led_in,
+            remainders: queue.into_iter().filter_map(remainder).collect(),
+        })
+    }
+
+    /// Shortens the sessions in a former leader's call to what remained, plus `grace`. Returns the
+    /// response, or `None` if this leader may not accept the call. `term` and `now` are as for
+    /// [`Service::accept_touches`].
+    pub fn take_over(
+        &mut self,
+        call: &[u8],
+        term: u64,
+        now: Duration,
+        grace: Duration,
+    ) -> Option<Bytes> {
+        let remainders = Handover::accept(call, term)?;
+        self.countdown.lead(term, &self.state, now);
+        for Remainder { id, instance, left } in remainders {
+            let has_moved = self.state.sessions().get(&id).is_none_or(|own| own.owner != instance);
+            let deadline = now + left + grace;
+            let is_shorter = self.countdown.deadlines.get(&id).is_some_and(|own| deadline < *own);
+            if self.countdown.inherited.contains_key(&id) && !has_moved && is_shorter {
+                self.countdown.inherited.insert(id, grace);
+                self.countdown.set(id, deadline);
+            }
+        }
+        Some(Bytes::new())
     }
 
     /// Returns the commands that end the sessions whose deadlines have passed. Call this several

@@ -328,6 +328,30 @@ fn a_member_is_silent_without_a_fresh_touch_and_the_session_expires_only_later()
 }
 
 #[test]
+fn the_next_leader_goes_by_what_remained_of_a_session_unless_it_was_touched_since() {
+    const GRACE: Duration = Duration::from_millis(100);
+    for is_touched in [false, true] {
+        let mut cluster = Cluster::new();
+        let session = cluster.connect(1, None);
+        cluster.expire(0);
+        cluster.now = TIMEOUT / 2;
+        cluster.expire(0);
+        let handover = cluster.members[0].with(|service| service.hand_over(None)).unwrap();
+        if is_touched {
+            cluster.ask(&session, &[get("/")]);
+            assert!(cluster.touch());
+        }
+
+        let (call, now) = (handover.calls().next().unwrap(), cluster.now);
+        cluster.members[0].with(|service| service.take_over(&call, 1, now, GRACE)).unwrap();
+        cluster.now = TIMEOUT + GRACE;
+        assert!(cluster.expire(1).is_empty());
+        cluster.now += Duration::from_millis(1);
+        assert_eq!(cluster.expire(1).is_empty(), is_touched);
+    }
+}
+
+#[test]
 fn a_session_counts_from_its_last_request_although_its_watch_fires() {
     let mut cluster = Cluster::new();
     let [writer, watcher] = [0, 1].map(|member| cluster.connect(member, None));

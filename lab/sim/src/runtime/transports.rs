@@ -261,7 +261,7 @@ impl Drop for Transports {
 /// A duplicate of a forwarded proposal or of a call would be a second request.
 fn repeat_of(message: &PeerMessage) -> Repeat {
     match message {
-        PeerMessage::Forward(_)
+        PeerMessage::Forward { .. }
         | PeerMessage::ForwardRefused { .. }
         | PeerMessage::AdminRequest { .. }
         | PeerMessage::AdminResponse { .. }
@@ -283,6 +283,8 @@ fn repeat_of(message: &PeerMessage) -> Repeat {
         | PeerMessage::Ping { .. }
         | PeerMessage::Pong(_)
         | PeerMessage::Padding
+        | PeerMessage::Pulse { .. }
+        | PeerMessage::SlowLeader { .. }
         | PeerMessage::BootCount(_)
         | PeerMessage::Host(_) => Repeat::Allowed,
     }

@@ -64,6 +64,10 @@ impl Sandbox {
     }
 
     pub(super) fn send(&mut self, from: NodeId, to: NodeId, message: PeerMessage) {
+        // The sandbox shows the paper's election timers, which a suspicion would always forestall.
+        if let PeerMessage::Pulse { .. } | PeerMessage::SlowLeader { .. } = message {
+            return;
+        }
         if let PeerMessage::Ping { .. } | PeerMessage::Pong(_) | PeerMessage::Padding = message {
             return self.send_unseen(from, to, message);
         }

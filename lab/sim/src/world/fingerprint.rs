@@ -143,8 +143,8 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
         | Event::ConnectionLost(peer)
         | Event::SnapshotsLost(peer)
         | Event::ConnectionUp(peer) => peer.hash(into),
-        Event::NotForwarded { leader, proposals } => {
-            into.text(format_args!("{leader} {proposals:?}"));
+        Event::NotForwarded { leader, term, proposals } => {
+            into.text(format_args!("{leader} {term:?} {proposals:?}"));
         }
         Event::NotAnswered { peer, response } => into.text(format_args!("{peer} {response:?}")),
         Event::LogWritten(written) => (written.number, written.last).hash(into),
@@ -197,6 +197,7 @@ pub(crate) fn effect<R: fmt::Debug>(effect: &Effect<R>, into: &mut Fingerprint) 
             batch.hash(into);
         }
         Effect::RaiseBootCount(boots) => boots.hash(into),
+        Effect::Suspicion { peer, is_silent } => (peer, is_silent).hash(into),
         Effect::Recovery(report) => report.hash(into),
         Effect::Abort { stalled_us } => stalled_us.hash(into),
         Effect::Quarantined(quarantine) => quarantine.hash(into),
@@ -225,15 +226,16 @@ fn peer_message(message: &PeerMessage, into: &mut Fingerprint) {
             request.hash(into);
             hash_entries(sent, into);
         }
-        PeerMessage::Forward(proposals) => {
+        PeerMessage::Forward { term, proposals } => {
+            term.hash(into);
             into.write_usize(proposals.len());
             for proposal in proposals {
                 (proposal.kind, proposal.version, proposal.proposal_id).hash(into);
                 into.write(&proposal.payload);
             }
         }
-        PeerMessage::ForwardRefused { boot_id, sequences, reason } => {
-            (boot_id, sequences.len()).hash(into);
+        PeerMessage::ForwardRefused { term, boot_id, sequences, reason } => {
+            (term, boot_id, sequences.len()).hash(into);
             sequences.iter().for_each(|sequence| sequence.hash(into));
             into.write_u8(match reason {
                 ForwardRefusal::NotLeader => 0,
@@ -269,6 +271,10 @@ fn peer_message(message: &PeerMessage, into: &mut Fingerprint) {
         PeerMessage::Ping { sent_us, wants_ping } => (sent_us, wants_ping).hash(into),
         PeerMessage::Pong(pong) => pong.hash(into),
         PeerMessage::Padding => {}
+        PeerMessage::Pulse { interval_us } => interval_us.hash(into),
+        PeerMessage::SlowLeader { term, leader_us, quorum_us } => {
+            (term, leader_us, quorum_us).hash(into)
+        }
         PeerMessage::BootCount(count) => count.hash(into),
         PeerMessage::Comparison(step) => step.hash(into),
         PeerMessage::HashRequest { index } => index.hash(into),

@@ -21,6 +21,7 @@ use jangada_raft::{Index, RoleKind};
 use crate::machine::StateMachine;
 use crate::machine::versions::COMPARISONS_LEVEL;
 use crate::member::clients::proposals::{Submission, entry_builder};
+use crate::member::leadership::causes::Cause;
 use crate::member::log::entry_cache::bytes_of;
 use crate::member::{Effect, LogRead, LogReader, Member, Now};
 use applier::{Applier, Change, Progress};
@@ -239,7 +240,7 @@ impl<M: StateMachine> Member<M> {
         let is_due = write_stall.since_us + patience_us <= now_us;
         if is_due && !write_stall.has_transferred && self.raft.role() == RoleKind::Leader {
             write_stall.has_transferred = true;
-            self.hand_over(None);
+            self.hand_over(None, Cause::StalledMachine);
         }
     }
 
@@ -260,6 +261,11 @@ impl<M: StateMachine> Member<M> {
             (replies, changes)
         };
         self.with_machine("apply", task, |member, (mut replies, changes)| {
+            member
+                .proposals
+                .unresolved
+                .batch_applied(&replies, member.applier.state().applied.term);
+
             // If the state was found to be wrong meanwhile, the commands are in doubt instead.
             member.check_replay();
             if !member.refuses_requests() {
@@ -284,6 +290,7 @@ impl<M: StateMachine> Member<M> {
 
     fn applied_inline(&mut self, bytes: u64, changes: Vec<Change>) {
         self.snapshots.saver.applied(bytes);
+        self.proposals.unresolved.batch_applied(&self.effects, self.applier.state().applied.term);
         self.check_replay();
         if self.refuses_requests() {
             self.effects.retain(|effect| !matches!(effect, Effect::Reply { .. }));

@@ -4,8 +4,10 @@
 //! pending requests (`requests`), and differ in whether they may be sent twice.
 
 pub(super) mod admin;
+mod forwarding;
 pub(super) mod leader_calls;
 pub(super) mod proposals;
 pub(super) mod reads;
 pub(super) mod requests;
 pub(super) mod stages;
+mod unresolved;

@@ -1,18 +1,18 @@
-//! Submits, forwards and holds commands, so that each enters a log at most once (member invariant
+//! Submits, forwards and holds commands, so that each is committed at most once (member invariant
 //! 3).
 //!
 //! A leader submits the commands of one step together, and a follower forwards them to its leader.
 //! Commands are held while there is no leader, or no room in the leader's log. A command that was
-//! sent is never sent again, because it could then be applied twice. If its result does not arrive
-//! in time, its client learns that it is in doubt.
-
-use std::collections::BTreeMap;
+//! sent is sent again only once it is certain to be lost (`unresolved.rs`). If its result does not
+//! arrive in time, its client learns that it is in doubt.
 
 use jangada_entry::{EntryBuilder, EntryType, ProposalId};
-use jangada_net::{ForwardRefusal, PeerMessage, Proposal};
-use jangada_raft::{Input, LogId, LogIdRange, NodeId, RejectReason, RoleKind, Term};
+use jangada_net::ForwardRefusal;
+use jangada_raft::{Input, LogId, LogIdRange, NodeId, RejectReason, RoleKind, SoftState, Term};
 
+use super::forwarding::{Refusals, proposal_of};
 use super::requests::{LeaderRequests, Pending, earliest};
+use super::unresolved::Unresolved;
 use crate::machine::StateMachine;
 use crate::member::hosted::budgets::Resource;
 use crate::member::hosted::split::is_group_change;
@@ -24,7 +24,7 @@ pub(in crate::member) struct Submission {
     pub(in crate::member) builder: EntryBuilder,
     /// The member that forwarded it; `None` for this member's own.
     pub(in crate::member) from: Option<NodeId>,
-    /// Set if the command is only for this member's leadership in this term.
+    /// Set if the command may enter the log only while this member leads in this term.
     pub(in crate::member) term: Option<Term>,
 }
 
@@ -52,12 +52,16 @@ pub(in crate::member) struct Proposals {
     held_forwarded: usize,
     /// The leader to which commands could not be forwarded, until the entries connection to it is
     /// open.
-    connection_awaited: Option<NodeId>,
+    pub(super) connection_awaited: Option<NodeId>,
     /// The highest sequence number of this member's commands in flight.
     pub(in crate::member) sequence_last: u64,
     /// Commands up to these sequence numbers are in doubt at these earlier deadlines, because their
     /// leader was lost.
     in_doubt: Pending<u64>,
+    /// The same after a broken connection, if the leader of this term stays. Only a later term
+    /// would show which commands are lost.
+    pub(super) disconnected: Pending<(Term, u64)>,
+    pub(in crate::member) unresolved: Unresolved,
 }
 
 impl Proposals {
@@ -66,8 +70,13 @@ impl Proposals {
     }
 
     /// Takes the highest sequence number that is now in doubt. All earlier ones are in doubt too.
-    fn take_in_doubt(&mut self, now_us: u64) -> Option<u64> {
+    fn take_in_doubt(&mut self, soft_state: SoftState, now_us: u64) -> Option<u64> {
         let mut in_doubt = 0;
+        self.disconnected.expire(now_us, |(term, sequence_max)| {
+            if term == soft_state.term && soft_state.leader.is_some() {
+                in_doubt = in_doubt.max(sequence_max);
+            }
+        });
         for groups in [&mut self.in_doubt, &mut self.requests.sent] {
             groups.expire(now_us, |sequence_max| in_doubt = in_doubt.max(sequence_max));
         }
@@ -98,7 +107,7 @@ impl Proposals {
     }
 
     pub(in crate::member) fn next_us(&self) -> Option<u64> {
-        earliest([self.requests.next_us(), self.in_doubt.next_us()])
+        earliest([self.requests.next_us(), self.in_doubt.next_us(), self.disconnected.next_us()])
     }
 }
 
@@ -106,14 +115,6 @@ impl Proposals {
 /// wait. It is twice the default limit for uncommitted entries: a disk or state machine that lags
 /// more will not catch up.
 pub(in crate::member) const UNSETTLED_BYTES_MAX: u64 = 128 << 20;
-
-/// Limits the commands in one forwarding or rejecting message, to what the codec accepts.
-const FORWARD_PROPOSALS_MAX: usize = 4096;
-const _: () = assert!(FORWARD_PROPOSALS_MAX <= jangada_net::wire::PROPOSALS_MAX);
-
-/// Limits the payloads in one forwarding message. A full connection rejects the whole message, so
-/// it must be small compared with the connection's buffer. A single command may exceed this.
-const FORWARD_BYTES_MAX: u64 = 1 << 20;
 
 /// Deadlines are rounded up to multiples of this, so that a few dozen cover all commands in flight.
 pub(in crate::member) const DEADLINE_STEP_US: u64 = 250_000;
@@ -125,16 +126,6 @@ fn is_leaders_own(builder: &EntryBuilder) -> bool {
         && builder.kind() == EntryType::Command
         && builder.proposal_id() == ProposalId::default();
     builder.kind() == EntryType::NoOp || is_for_timer
-}
-
-fn proposal_of(builder: EntryBuilder) -> Proposal {
-    let (kind, version, proposal_id) = (builder.kind(), builder.version(), builder.proposal_id());
-    Proposal { kind, version, proposal_id, payload: builder.into_payload() }
-}
-
-fn builder_of(group: u64, proposal: Proposal) -> EntryBuilder {
-    let Proposal { kind, version, proposal_id, payload } = proposal;
-    entry_builder(group, kind, version, proposal_id, &payload)
 }
 
 pub(in crate::member) fn entry_builder(
@@ -150,40 +141,13 @@ pub(in crate::member) fn entry_builder(
 }
 
 impl<M: StateMachine> Member<M> {
-    pub(in crate::member) fn forwarded(&mut self, from: NodeId, proposals: Vec<Proposal>) {
-        for proposal in proposals {
-            // The leader itself creates all entries but commands and changes of a hosted group.
-            let Proposal { kind, payload, .. } = &proposal;
-            if *kind != EntryType::Command && !self.accepts_change(*kind, payload) {
-                continue;
-            }
-            let builder = builder_of(self.group, proposal);
-            self.proposals
-                .submissions
-                .push(Submission { from: Some(from), ..Submission::own(builder) });
-        }
-    }
-
-    /// Holds commands that could not be forwarded until the connection to the leader is open. This
-    /// is safe because they never left this member.
-    pub(in crate::member) fn not_forwarded(&mut self, leader: NodeId, proposals: Vec<Proposal>) {
-        self.proposals.connection_awaited = Some(leader);
-        let mut refused = Vec::new();
-        for proposal in proposals {
-            refused.extend(self.hold(Submission::own(builder_of(self.group, proposal))));
-        }
-        self.refuse_all(refused, ProposeError::Busy, ForwardRefusal::Busy);
-    }
-
     /// Submits held commands again if there is now a leader, or room in this leader's log.
     fn submit_held(&mut self) {
         if self.raft.role() == RoleKind::Leader {
             return self.submit_what_fits();
         }
         let leads_no_more = self.proposals.held_forwarded > 0;
-        let leader =
-            self.leader().filter(|leader| self.proposals.connection_awaited != Some(*leader));
-        if !self.proposals.holds_any() || leader.is_none() && !leads_no_more {
+        if !self.proposals.holds_any() || !self.can_forward() && !leads_no_more {
             return;
         }
         // Forwarded commands are rejected, and this member's own are held again.
@@ -236,7 +200,7 @@ impl<M: StateMachine> Member<M> {
         if cached > unsettled_bytes_max || self.applier.is_write_delayed() {
             return 0;
         }
-        if self.time.is_awaited() {
+        if self.time.is_awaited() || self.awaits_earlier_commands() {
             return 0;
         }
         // While space is short, the state machine decides which commands may enter the log.
@@ -252,11 +216,16 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether held commands could enter the log now. Room usually comes with an event, but the end
-    /// of a step frees some too, and the member must then run again.
+    /// Whether waiting commands could move on now. The reason usually comes with an event, but
+    /// applying at the end of a step is one too, and the member must then run again.
     pub(in crate::member) fn can_submit_held(&self) -> bool {
+        if self.proposals.unresolved.has_lost() {
+            return true;
+        }
+        if !self.leads() {
+            return self.proposals.holds_any() && self.can_forward() && !self.is_repairing();
+        }
         self.proposals.holds_any()
-            && self.leads()
             && self.raft.transfer_target().is_none()
             && self.room_bytes() > 0
             && (!self.is_hosted() || self.oldest_held_fits())
@@ -270,6 +239,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     pub(in crate::member) fn tick_proposals(&mut self) {
+        self.submit_lost();
         self.tick_timer_entries();
         self.prepare_time();
         self.submit_held();
@@ -293,6 +263,7 @@ impl<M: StateMachine> Member<M> {
         }
         let entries = self.proposals.submissions.len() as u64;
         let bytes = self.proposals.submissions.iter().map(Submission::bytes).sum();
+        self.slowness.count_requests(entries, bytes);
         self.input(Input::Propose { entries, bytes });
         self.log.incoming.clear();
         assert!(self.proposals.submissions.is_empty(), "every command was stamped or refused");
@@ -322,20 +293,18 @@ impl<M: StateMachine> Member<M> {
     fn reject_out_of_term(&mut self) {
         let soft_state = self.raft.soft_state();
         let leads = |term: Term| soft_state.role == RoleKind::Leader && soft_state.term == term;
-        let effects = &mut self.effects;
-        self.proposals.submissions.retain(|submission| {
-            let Some(term) = submission.term.filter(|term| !leads(*term)) else { return true };
+        let is_out_of_term =
+            |submission: &mut Submission| submission.term.is_some_and(|term| !leads(term));
+        let refused: Vec<_> = self.proposals.submissions.extract_if(.., is_out_of_term).collect();
+        if refused.is_empty() {
+            return;
+        }
 
-            // A member that has led in a term never does so again.
-            let reason = if term <= soft_state.term {
-                ProposeError::TermEnded
-            } else {
-                ProposeError::NoLeader
-            };
-            let sequence = submission.builder.proposal_id().sequence;
-            effects.push(Effect::Reject { sequence, reason });
-            false
-        });
+        // A member that has led in a term never does so again.
+        let has_ended = |submission: &Submission| submission.term <= Some(soft_state.term);
+        let (ended, future): (Vec<_>, Vec<_>) = refused.into_iter().partition(has_ended);
+        self.refuse_all(ended, ProposeError::TermEnded, ForwardRefusal::NotLeader);
+        self.refuse_all(future, ProposeError::NoLeader, ForwardRefusal::NotLeader);
     }
 
     /// Turns the submitted commands into entries, with the assigned log IDs and the times.
@@ -385,12 +354,12 @@ impl<M: StateMachine> Member<M> {
         reason: ProposeError,
         refusal: ForwardRefusal,
     ) {
-        let mut refused_to: BTreeMap<(NodeId, u64), Vec<u64>> = BTreeMap::new();
-        for Submission { builder, from, .. } in submissions {
+        let mut refused_to = Refusals::new();
+        for Submission { builder, from, term } in submissions {
             let ProposalId { boot_id, sequence } = builder.proposal_id();
             match from {
                 _ if is_group_change(builder.kind()) || is_leaders_own(&builder) => {}
-                Some(peer) => refused_to.entry((peer, boot_id)).or_default().push(sequence),
+                Some(peer) => refused_to.entry((peer, boot_id, term)).or_default().push(sequence),
                 None => self.effects.push(Effect::Reject { sequence, reason }),
             }
         }
@@ -400,13 +369,19 @@ impl<M: StateMachine> Member<M> {
     /// Disposes of the commands that the consensus module has not accepted.
     pub(in crate::member) fn forward_hold_or_reject(&mut self, refused: RejectReason) {
         let mut submissions = std::mem::take(&mut self.proposals.submissions);
+        let refused = match refused {
+            RejectReason::NotLeader(_) if self.awaits_earlier_commands() => {
+                RejectReason::NotLeader(None)
+            }
+            refused => refused,
+        };
         let (reason, refusal) = match refused {
             RejectReason::Busy => (ProposeError::Busy, ForwardRefusal::Busy),
             RejectReason::NotLeader(_) | RejectReason::TransferInProgress => {
                 (ProposeError::NoLeader, ForwardRefusal::NotLeader)
             }
         };
-        let mut refused_to: BTreeMap<(NodeId, u64), Vec<u64>> = BTreeMap::new();
+        let mut refused_to = Refusals::new();
         let mut forward = Vec::new();
         for Submission { builder, from, term } in submissions.drain(..) {
             // No client waits for a version entry.
@@ -420,13 +395,20 @@ impl<M: StateMachine> Member<M> {
                 continue;
             }
             let ProposalId { boot_id, sequence } = builder.proposal_id();
-            if term.is_some() {
+            if term.is_some() && from.is_none() {
                 self.effects.push(Effect::Reject { sequence, reason });
                 continue;
             }
             match (from, refused) {
+                // Its member would wait for the next term, which a failed transfer never brings.
+                (Some(_), RejectReason::TransferInProgress) if term.is_some() => {
+                    let refused = self.hold(Submission { builder, from, term });
+                    self.refuse_all(refused, ProposeError::Busy, ForwardRefusal::Busy);
+                }
                 // It was forwarded once already. After a second hop, it could enter two logs.
-                (Some(peer), _) => refused_to.entry((peer, boot_id)).or_default().push(sequence),
+                (Some(peer), _) => {
+                    refused_to.entry((peer, boot_id, term)).or_default().push(sequence)
+                }
                 (None, RejectReason::NotLeader(Some(_))) => {
                     self.note_in_flight(&builder);
                     forward.push(proposal_of(builder));
@@ -443,46 +425,14 @@ impl<M: StateMachine> Member<M> {
         }
         self.proposals.submissions = submissions;
         if let RejectReason::NotLeader(Some(leader)) = refused {
-            self.forward(leader, forward);
+            self.forward_and_track(leader, forward);
             self.mark_in_doubt_if_full();
         }
         self.send_refusals(refused_to, refusal);
     }
 
-    fn send_refusals(
-        &mut self,
-        refused_to: BTreeMap<(NodeId, u64), Vec<u64>>,
-        reason: ForwardRefusal,
-    ) {
-        for ((peer, boot_id), sequences) in refused_to {
-            for sequences in sequences.chunks(FORWARD_PROPOSALS_MAX) {
-                let sequences = sequences.to_vec();
-                self.send(peer, PeerMessage::ForwardRefused { boot_id, sequences, reason });
-            }
-        }
-    }
-
-    /// Sends commands to the leader, in messages of limited size.
-    pub(super) fn forward(&mut self, leader: NodeId, proposals: Vec<Proposal>) {
-        let mut part = Vec::new();
-        let mut bytes = 0;
-        for proposal in proposals {
-            let more = proposal.payload.len() as u64;
-            let full = part.len() >= FORWARD_PROPOSALS_MAX || bytes + more > FORWARD_BYTES_MAX;
-            if full && !part.is_empty() {
-                self.send(leader, PeerMessage::Forward(std::mem::take(&mut part)));
-                bytes = 0;
-            }
-            bytes += more;
-            part.push(proposal);
-        }
-        if !part.is_empty() {
-            self.send(leader, PeerMessage::Forward(part));
-        }
-    }
-
     /// Queues a command until it can be submitted. Returns the command if the queue is full.
-    fn hold(&mut self, submission: Submission) -> Option<Submission> {
+    pub(super) fn hold(&mut self, submission: Submission) -> Option<Submission> {
         let bytes = submission.bytes();
         if self.proposals.held_bytes + bytes > self.options.held_bytes_max {
             return Some(submission);
@@ -498,14 +448,6 @@ impl<M: StateMachine> Member<M> {
         let deadline_us = self.now.monotonic_us + self.options.leader_wait_us;
         self.proposals.requests.waiting.push(submission, deadline_us);
         None
-    }
-
-    pub(in crate::member) fn mark_in_doubt_if_leader(&mut self, peer: NodeId) {
-        if self.leader() == Some(peer) {
-            self.mark_in_doubt();
-            self.mark_admin_requests_in_doubt();
-            self.leader_calls_lost(peer);
-        }
     }
 
     /// Shortens the wait for commands in flight, because their leader may be lost. The next leader
@@ -524,7 +466,10 @@ impl<M: StateMachine> Member<M> {
     /// Reports overdue commands: sent ones as in doubt, and held ones as rejected.
     pub(in crate::member) fn expire_proposals(&mut self) {
         let now_us = self.now.monotonic_us;
-        if let Some(sequence_max) = self.proposals.take_in_doubt(now_us) {
+        if let Some(sequence_max) = self.proposals.take_in_doubt(self.raft.soft_state(), now_us) {
+            for sequence in self.proposals.unresolved.expire(sequence_max) {
+                self.effects.push(Effect::Reject { sequence, reason: ProposeError::NoLeader });
+            }
             self.effects.push(Effect::InDoubt { sequence_max });
         }
         if !self.proposals.holds_any() {

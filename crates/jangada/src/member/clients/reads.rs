@@ -228,6 +228,7 @@ impl<M: StateMachine> Member<M> {
 
     fn ask_quorum(&mut self) {
         if !self.reads.requests.waiting.is_empty() {
+            self.slowness.count_requests(self.reads.requests.waiting.len() as u64, 0);
             for (batch, deadline_us) in self.reads.requests.waiting.take_all() {
                 self.read_for(ReadIndexCaller::Local { batch, deadline_us });
             }

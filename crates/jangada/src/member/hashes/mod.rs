@@ -16,12 +16,13 @@ mod rounds;
 mod standing;
 
 use jangada_net::{AdminRequest, Comparison, ForwardRefusal, PeerMessage, Ruling, Subject};
-use jangada_raft::{Index, NodeId};
+use jangada_raft::{Index, Input, NodeId};
 
 use crate::machine::StateMachine;
 use crate::machine::saved::jobs::StateJob;
 use crate::machine::snapshot::{SnapshotSupport, StateDigest};
 use crate::machine::versions::COMPARISONS_LEVEL;
+use crate::member::leadership::causes::Cause;
 use crate::member::log::metadata::{Divergence, Quarantine, StateMark};
 use crate::member::{Effect, GroupId, Member, ProposeError};
 use comparisons::{Facts, Hashes, Output};
@@ -122,7 +123,10 @@ impl<M: StateMachine> Member<M> {
         });
         let patience_us = 2 * self.options.election_timeout_us;
         if let Some(input) = self.hashes.resign(patience_us, &facts!(self)) {
-            self.input(input);
+            match input {
+                Input::TransferLeadership { to } => self.transfer_to(to, Cause::Quarantined),
+                input => self.input(input),
+            }
         }
         self.take_digest_view();
     }
@@ -334,6 +338,7 @@ impl<M: StateMachine> Member<M> {
         self.withdraw_snapshots();
         let held = self.proposals.take_held();
         self.refuse_all(held, ProposeError::Quarantined, ForwardRefusal::NotLeader);
+        self.proposals.unresolved.give_up();
         self.mark_in_doubt();
         self.refuse_reads();
         self.queue_metadata();

@@ -109,6 +109,10 @@ pub enum GroupEvent {
         /// The encoded [`Versions`](crate::raw::Versions) of the hosted state machine there.
         level: u16,
     },
+    /// The pulses of this peer's host have stopped.
+    PeerSilent(NodeId),
+    /// They have resumed.
+    PeerHeard(NodeId),
     /// All hosts have supported these encoded versions. The group rises no higher.
     AgreedLevel(u16),
     /// The root group has found that the host's disk is an older image. The member recovers.

@@ -130,6 +130,7 @@ impl<M: StateMachine> Member<M> {
     ) -> Result<Member<M>, StartError> {
         start.options.stall_abort_us = UNLIMITED;
         let ping_results = Arc::clone(&hosting.ping_results);
+        ping_results.note_hosted_member();
         let mut member = Member::start(now, start, machine, is_loaded, Some(Hosted::new(hosting)))?;
         member.pings = Pings::of_hosted(member.id, ping_results, &member.options);
         member.timers.is_aligned = true;
@@ -245,6 +246,8 @@ impl<M: StateMachine> Member<M> {
             GroupEvent::Persist => self.persist(),
             _ if !self.is_hosted() => {}
             GroupEvent::PeerLevel { peer, level } => self.levels.hosted_peer_reported(peer, level),
+            GroupEvent::PeerSilent(peer) => self.suspect(peer),
+            GroupEvent::PeerHeard(peer) => self.trust_again(peer),
             GroupEvent::AgreedLevel(level) => self.levels.ceiling = level,
             GroupEvent::DiskRolledBack { reporter } => self.rolled_back(reporter),
             GroupEvent::SplitEstablished(new_group) => self.split_established(new_group),

@@ -281,10 +281,30 @@ impl Claims {
         now_us: u64,
     ) -> Option<NodeId> {
         let is_free = to.is_none() && raft.transfer_target().is_none();
-        let best = self.best_successor(raft, connections, now_us);
-        let preferred = best.filter(|(priority, _)| is_free && *priority > 0);
-        self.successor = preferred.map(|(_, voter)| voter);
+        let best = self.successors(raft, connections, now_us).max();
+        let preferred = best.filter(|(priority, ..)| is_free && *priority > 0);
+        self.successor = preferred.map(|(.., voter)| voter);
         to.or(self.successor)
+    }
+
+    /// Chooses a successor for a slow leader, among the voters that are known to be `faster`. It
+    /// must have at least this member's priority, and must not have lost leadership lately.
+    pub(super) fn relieve_slow_leader(
+        &mut self,
+        faster: impl Fn(NodeId) -> bool,
+        raft: &Raft,
+        connections: &Connections,
+        now_us: u64,
+    ) -> Option<NodeId> {
+        if !self.may_yield(raft, now_us) {
+            return None;
+        }
+        let is_eligible = |&(priority, _, voter): &(u32, Index, NodeId)| {
+            faster(voter) && self.priority <= priority && !self.is_backed_off(voter, now_us)
+        };
+        let (.., voter) = self.successors(raft, connections, now_us).filter(is_eligible).max()?;
+        self.target = Some(voter);
+        self.target
     }
 
     /// Forgets what depends on a peer whose connection has broken. Returns the next successor, if
@@ -304,7 +324,7 @@ impl Claims {
         if self.successor != Some(peer) || raft.transfer_target() != Some(peer) {
             return None;
         }
-        let (_, next) = self.best_successor(raft, connections, now_us)?;
+        let (.., next) = self.successors(raft, connections, now_us).max()?;
         self.successor = Some(next);
         Some(next)
     }
@@ -314,28 +334,26 @@ impl Claims {
         if let Some(target) = self.target.take() {
             tracing::warn!(
                 member = %target,
-                "the member with a higher priority has not taken leadership; it is passed over for \
-                 a while"
+                "the preferred member has not taken leadership; it is passed over for a while"
             );
             self.back_off(target, now_us);
         }
     }
 
-    /// Of the voters that respond and keep up: the highest priority, and who has it.
-    fn best_successor(
+    /// The voters that respond and keep up, each after its priority and the last entry it holds.
+    fn successors(
         &self,
         raft: &Raft,
         connections: &Connections,
         now_us: u64,
-    ) -> Option<(u32, NodeId)> {
+    ) -> impl Iterator<Item = (u32, Index, NodeId)> {
         let since_us =
             now_us.saturating_sub(SUCCESSOR_HEARTBEATS as u64 * self.heartbeat_interval_us);
-        let ranks = raft.configuration().voters.iter().filter_map(|&voter| {
+        raft.configuration().voters.iter().filter_map(move |&voter| {
             let held = raft.match_index(voter)?;
             let is_fit = self.commits[0] <= held && connections.has_heard(voter, since_us);
             is_fit.then(|| (self.priorities.get(&voter).copied().unwrap_or(0), held, voter))
-        });
-        ranks.max().map(|(priority, _, voter)| (priority, voter))
+        })
     }
 
     /// Whether a follower with a higher priority than this one is keeping up. Waiting for its

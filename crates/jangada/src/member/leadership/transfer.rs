@@ -2,15 +2,16 @@
 //! their results.
 
 use jangada_net::{AdminError, AdminRequest, AdminResponse};
-use jangada_raft::{NodeId, TransferAborted};
+use jangada_raft::{NodeId, Term, TransferAborted};
 
+use super::causes::Cause;
 use crate::machine::StateMachine;
 use crate::member::clients::admin::AdminCaller;
 use crate::member::{Effect, Member};
 
 /// A former leader *lingers* for this part of an election timeout, by default one heartbeat.
-/// Followers forward commands to it until they have heard of its successor. They can repeat a
-/// command that it refuses, but one that gets no answer is in doubt.
+/// Its application passes on what remains of leases meanwhile. Below cluster version 3, followers
+/// also need its refusals, without which their forwarded commands would be in doubt.
 const LINGER_DIVISOR: u64 = 10;
 
 /// A transfer that has begun, and whose caller waits for the result.
@@ -31,9 +32,40 @@ pub(in crate::member) struct Transfers {
     leaving_leadership_us: Option<u64>,
     /// Until when a former leader should keep running.
     linger_until_us: u64,
+    /// Why this leader transfers leadership. The consensus module begins a transfer by itself only
+    /// after the leader's removal.
+    cause: Option<Cause>,
+    /// The target for which that cause has been logged.
+    reported: Option<NodeId>,
+    /// The term in which this member's leader has last asked it to campaign.
+    asked_in: Option<Term>,
 }
 
 impl Transfers {
+    /// Forgets the cause of a transfer that has ended.
+    pub(in crate::member) fn ended(&mut self) {
+        self.cause = None;
+        self.reported = None;
+    }
+
+    pub(super) fn set_cause(&mut self, cause: Cause) {
+        self.cause = Some(cause);
+    }
+
+    /// The cause of the transfer to `to`, unless it has been taken already.
+    pub(super) fn take_cause(&mut self, to: NodeId) -> Option<Cause> {
+        let is_news = self.reported.replace(to) != Some(to);
+        is_news.then(|| self.cause.unwrap_or(Cause::Removed))
+    }
+
+    pub(in crate::member) fn asked_to_campaign(&mut self, in_term: Term) {
+        self.asked_in = Some(in_term);
+    }
+
+    pub(super) fn was_asked_for(&self, term: Term) -> bool {
+        self.asked_in.is_some_and(|asked_in| asked_in.0 + 1 == term.0)
+    }
+
     pub(in crate::member) fn len(&self) -> usize {
         self.pending.len()
     }
@@ -58,7 +90,11 @@ impl<M: StateMachine> Member<M> {
             self.answer_transfer(pending, AdminResponse::Transferred(self.id));
             return;
         }
-        self.hand_over(to);
+        let by = match caller {
+            AdminCaller::Own(_) => self.id,
+            AdminCaller::Peer { peer, .. } => peer,
+        };
+        self.hand_over(to, Cause::Requested { by });
         let aborted = std::mem::take(&mut self.transfers.aborted);
         if aborted.contains(&TransferAborted::Replaced) {
             for before in std::mem::take(&mut self.transfers.pending) {
@@ -78,7 +114,7 @@ impl<M: StateMachine> Member<M> {
         let deadline_us = self.now.monotonic_us + self.options.election_timeout_us;
         self.transfers.leaving_leadership_us.get_or_insert(deadline_us);
         if self.leads() {
-            self.hand_over(None);
+            self.hand_over(None, Cause::Stopping);
         }
     }
 

@@ -28,6 +28,7 @@ use jangada_raft::{Input, RoleKind};
 
 use super::PURGE_INTERVAL_US;
 use crate::machine::StateMachine;
+use crate::member::leadership::causes::Cause;
 use crate::member::{Effect, Member, Options, SpaceReport};
 
 /// Limits the time between two steps that counts towards a stall. The member is stepped at least
@@ -64,6 +65,8 @@ pub(in crate::member) struct StallDetector {
     checked_us: u64,
     /// The age of the oldest incomplete write, without suspensions of the process.
     stalled_us: u64,
+    /// How long the last write took.
+    written_us: u64,
     reaction: StallReaction,
     /// Whether the log is short of space.
     is_full: bool,
@@ -82,8 +85,20 @@ impl StallDetector {
         StallDetector { checked_us: now_us, ..StallDetector::default() }
     }
 
+    /// Notes the end of a write, and returns how long it took.
+    pub(super) fn write_completed(&mut self, now_us: u64) -> u64 {
+        self.written_us = self.stalled_us + (now_us - self.checked_us).min(STEP_US_MAX);
+        self.progressed();
+        self.written_us
+    }
+
+    /// How long the next write will probably take.
+    pub(in crate::member) fn sync_us(&self) -> u64 {
+        self.written_us.max(self.stalled_us)
+    }
+
     /// Ends the stall, if there is one.
-    pub(super) fn progressed(&mut self) {
+    fn progressed(&mut self) {
         self.stalled_us = 0;
         self.reaction = StallReaction::Nothing;
     }
@@ -198,6 +213,9 @@ impl<M: StateMachine> Member<M> {
         let (last, commit) = (self.log.writer.outstanding_last(), self.raft.commit_index());
         let others_are_faster =
             last.is_some_and(|last| last.index <= commit) && self.raft.durable_index() < commit;
+        if leads && others_are_faster {
+            self.slowness.overtaken(self.disk.stalled_us);
+        }
         let gives_up = leads && !self.is_only_voter();
         let patience_us =
             if others_are_faster { timeout_us } else { SLOW_CLUSTER_FACTOR * timeout_us };
@@ -206,7 +224,7 @@ impl<M: StateMachine> Member<M> {
             && gives_up
         {
             self.disk.reaction = StallReaction::Transferred;
-            self.hand_over(None);
+            self.hand_over(None, Cause::StalledDisk);
         } else if self.disk.stalled_us >= 2 * patience_us
             && self.disk.reaction < StallReaction::SteppedDown
             && gives_up
@@ -221,7 +239,7 @@ impl<M: StateMachine> Member<M> {
         }
         let is_due = |since_us: &mut u64| *since_us + timeout_us <= now_us;
         if self.disk.full_leader_us.take_if(is_due).is_some() && leads {
-            self.hand_over(None);
+            self.hand_over(None, Cause::FullDisk);
         }
     }
 }

@@ -133,11 +133,21 @@ impl<M: StateMachine> Member<M> {
     /// Releases what waited for the durable batch: messages, the consensus module, and peers whose
     /// incarnation IDs it holds.
     pub(super) fn log_written(&mut self, written: LogWritten) {
-        self.disk.progressed();
+        let took_us = self.disk.write_completed(self.now.monotonic_us);
+        let (durable, awaited_vote) =
+            (self.raft.durable_index(), !self.raft.is_hard_state_durable());
         for (to, message) in self.log.writer.written(written) {
             self.effects.push(Effect::Send { to, message: PeerMessage::Raft(message) });
         }
         self.input(Input::Persisted { write: written.number, last: written.last });
+        if awaited_vote {
+            self.time_campaign();
+        }
+        // A log that is durable at once is never slow, and is written in the middle of a step.
+        if self.leads() && durable < self.raft.durable_index() && !self.log.writes_at_once {
+            self.judge_own_write(took_us);
+        }
+
         // Later metadata gets its own batch, and its peers' messages wait for that one.
         if !self.log.writer.has_metadata() {
             self.replay.recorded();

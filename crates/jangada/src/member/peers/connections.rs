@@ -157,6 +157,7 @@ impl<M: StateMachine> Member<M> {
 
     pub(in crate::member) fn peer_down(&mut self, peer: NodeId) {
         self.connections.down(peer);
+        self.suspicion.forget(peer);
         self.claimant_down(peer);
         self.mark_in_doubt_if_leader(peer);
         self.input(Input::PeerDown(peer));

@@ -615,6 +615,7 @@ impl<M: StateMachine> Member<M> {
             self.timers.restart(Timer::Election, self.now);
         }
         self.replaced_by_snapshot();
+        self.proposals.unresolved.give_up();
         self.mark_all_in_doubt();
         self.input(Input::SnapshotInstalled { last, configuration });
         self.members_changed();

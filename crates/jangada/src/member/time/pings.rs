@@ -46,6 +46,9 @@ const ROUND_TRIP_US_MAX: u64 = 800_000;
 /// A short link thus does not look long while the members are busy.
 const ROUND_TRIP_RISE_PARTS: u64 = 8;
 
+/// The usual round trip is the median of so many, which span four election timeouts.
+const RECENT_ROUND_TRIPS: usize = 8;
+
 /// For how many election timeouts a reading of a clock is used. A dead leader's reading thus lasts
 /// until its successor has been elected.
 const READING_TIMEOUTS: u64 = 4;
@@ -62,6 +65,8 @@ pub struct PingResults {
     changes_of_root_voters: AtomicU64,
     /// Whether any member has written entries or a vote since the boot count last rose.
     has_written: AtomicBool,
+    /// Whether the host has had a member of a hosted group.
+    has_groups: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -87,6 +92,8 @@ struct Peer {
     reading: Option<Reading>,
     /// The round trip of the link, without the time in queues.
     round_trip_us: Option<u64>,
+    /// The last round trips as they were, oldest first.
+    recent_us: [Option<u32>; RECENT_ROUND_TRIPS],
 }
 
 /// A reading of a peer's wall clock.
@@ -136,6 +143,14 @@ impl PingResults {
         }
     }
 
+    pub(in crate::member) fn note_hosted_member(&self) {
+        self.has_groups.store(true, Ordering::Relaxed);
+    }
+
+    pub(in crate::member) fn has_groups(&self) -> bool {
+        self.has_groups.load(Ordering::Relaxed)
+    }
+
     /// Whether there was a write since the last call.
     pub(in crate::member) fn take_has_written(&self) -> bool {
         self.has_written.swap(false, Ordering::Relaxed)
@@ -143,7 +158,7 @@ impl PingResults {
 
     /// Counts the entries or proposals in a message from `host`, to whichever group it belongs.
     pub(crate) fn count_traffic(&self, host: NodeId, message: &PeerMessage) {
-        if let PeerMessage::Append { .. } | PeerMessage::Forward(_) = message
+        if let PeerMessage::Append { .. } | PeerMessage::Forward { .. } = message
             && let Some(peer) = self.lock().peers.get_mut(&host)
             && peer.traffic_bytes < TRAFFIC_BYTES_MIN
         {
@@ -174,6 +189,14 @@ impl Peer {
     fn round_trip_measured(&mut self, measured_us: u64) {
         let risen_us = |known_us: u64| known_us + known_us / ROUND_TRIP_RISE_PARTS + 1;
         self.round_trip_us = Some(self.round_trip_us.map_or(u64::MAX, risen_us).min(measured_us));
+    }
+
+    /// The median of the last round trips, with the time in queues and in pauses. Of the two middle
+    /// ones, this is the shorter. `None` until there are enough.
+    fn usual_round_trip_us(&self) -> Option<u32> {
+        let mut sorted_us = self.recent_us;
+        sorted_us.sort_unstable();
+        sorted_us[0].and(sorted_us[RECENT_ROUND_TRIPS / 2 - 1])
     }
 
     fn padding_arrived(&mut self, now_us: u64) {
@@ -275,6 +298,10 @@ impl Pings {
         let overdue_us = pong.padding_age_us.saturating_sub(self.interval_us());
         peer.reached_us = peer.reached_us.max(now_us.checked_sub(overdue_us));
 
+        let took_us = now_us.saturating_sub(pong.sent_us);
+        peer.recent_us.rotate_left(1);
+        peer.recent_us[RECENT_ROUND_TRIPS - 1] = Some(took_us.try_into().unwrap_or(u32::MAX));
+
         // A pong that was slow, or that spans a leap of this host's clock, shows an unknown time.
         let earliest_us = now_us.saturating_sub(ROUND_TRIP_US_MAX).max(self.valid_from_us);
         if (earliest_us..=now_us).contains(&pong.sent_us) {
@@ -327,6 +354,33 @@ impl Pings {
         let nearness = |voter| round_trip_us(voter).map_or(0, |us| u64::MAX - us);
         let nearness = voters.quorum_value(nearness);
         (nearness > 0).then(|| u64::MAX - nearness)
+    }
+
+    /// The usual round trips of this follower: to its leader, and to the nearest quorum without it.
+    pub(in crate::member) fn usual_round_trips_us(
+        &self,
+        leader: NodeId,
+        voters: &Configuration,
+        now_us: u64,
+    ) -> Option<(u32, u32)> {
+        let results = self.results.lock();
+        let usual_us = |member| {
+            let peer = results.peers.get(&self.host_of(member))?;
+            let is_reached = now_us < peer.reached_us? + self.election_timeout_us;
+            peer.usual_round_trip_us().filter(|_| is_reached)
+        };
+        let nearness = |voter| match voter {
+            _ if voter == self.id => u32::MAX.into(),
+            _ if voter == leader => 0,
+            _ => usual_us(voter).map_or(0, |us| u64::from(u32::MAX - us)),
+        };
+        let quorum_us = u32::MAX - u32::try_from(voters.quorum_value(nearness)).ok()?;
+        Some((usual_us(leader)?, quorum_us))
+    }
+
+    /// The round trip of the link to a peer. `None` until it has been measured.
+    pub(in crate::member) fn round_trip_us(&self, peer: NodeId) -> Option<u64> {
+        self.results.lock().peers.get(&self.host_of(peer))?.round_trip_us
     }
 
     /// The round trip to the farthest voter. `None` until one has been measured.

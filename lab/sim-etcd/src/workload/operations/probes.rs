@@ -2,7 +2,7 @@
 //!
 //! 1. A member that was stopped cleanly serves serializable reads. An empty one does not, because
 //!    its volume may only be missing.
-//! 2. A member without a leader refuses a watch that requires one.
+//! 2. A member that has had no leader for an election timeout refuses a watch that requires one.
 //! 3. The alarm CORRUPT keeps no healthy member from serving reads.
 
 use http::{HeaderMap, HeaderValue};
@@ -20,7 +20,10 @@ use super::{Operations, SentRequest, key};
 use crate::store::StoreApplication;
 
 fn lacks_a_leader(world: &World<StoreApplication>, member: NodeId) -> bool {
-    world.status(member).is_some_and(|status| status.soft_state.leader.is_none())
+    let Some(status) = world.status(member) else { return false };
+    let timeout_us = jangada::raw::Options::default().election_timeout_us;
+    let is_recent = |contact_us| status.now_us < contact_us + timeout_us;
+    status.soft_state.leader.is_none() && !status.leader_contact_us.is_some_and(is_recent)
 }
 
 impl Operations {

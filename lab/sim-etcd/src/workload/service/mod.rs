@@ -795,7 +795,7 @@ impl Service {
         let (begun, term) = begun;
         let applied = (begun, applied);
         let corrupted = world.ledger().is_marked(member);
-        let quarantined = status.quarantine.is_some();
+        let quarantined = status.refuses_requests();
         let (boot_id, time_ms) = (number, status.applied_state.time_ms);
         let full = world.full_disks(REPORTED_US);
         let answered = Answered {

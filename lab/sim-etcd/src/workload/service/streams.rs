@@ -317,7 +317,7 @@ impl Service {
         }
         let (applied, time_ms) = (status.applied_state.applied.index, status.applied_state.time_ms);
         let visible = applied.max(status.machine_durable);
-        let is_faulty = status.quarantine.is_some() || world.ledger().is_marked(member);
+        let is_faulty = status.refuses_requests() || world.ledger().is_marked(member);
         let is_removed = status.applied_state.membership.removed().contains(&member);
         updates.push((
             id,
