@@ -442,7 +442,9 @@ impl Oracle {
             ApiError::Stopped if answered.removed => self.require_not_applied(open)?,
             // A quarantined member serves no requests until its state was checked, even if that is
             // already correct.
-            ApiError::Corrupt if answered.quarantined => self.require_not_applied(open)?,
+            ApiError::Corrupt | ApiError::Unhealthy if answered.quarantined => {
+                self.require_not_applied(open)?
+            }
             // The requested version exists only in the corrupted storage engine. A read changes
             // nothing.
             ApiError::Corrupt if answered.corrupted => {

@@ -136,7 +136,7 @@ pub struct Answered {
     pub slices: bool,
     /// Whether the disk of the responding member is corrupted.
     pub corrupted: bool,
-    /// Whether the responding member is quarantined.
+    /// Whether the responding member is quarantined or has diverged.
     pub quarantined: bool,
     /// Whether the responding member has applied its own removal.
     pub removed: bool,
