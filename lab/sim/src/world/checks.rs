@@ -48,6 +48,7 @@ impl<A: Application> World<A> {
             self.declare_servers();
             self.correct_lists();
             self.update_outdated_flags();
+            self.trust_right_state();
         }
         if period.is_multiple_of(PERIODS_PER_DISK) {
             let members = self.members();

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use jangada::driver::Event;
 use jangada_raft::{Index, NodeId, RoleKind};
 
 use crate::application::{Application, set_fault_pending};
@@ -17,6 +18,9 @@ use crate::world::{Death, ScheduledEvent, World};
 
 /// A connected majority must have a leader within this many election timeouts.
 const LEADER_TIMEOUTS_MAX: u64 = 10;
+
+/// An operator decides between diverged members once the calm has lasted so many election timeouts.
+const DIVERGED_TIMEOUTS: u64 = 3;
 
 /// How a member is excluded from the calm phase.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -86,6 +90,23 @@ impl<A: Application> World<A> {
             self.schedule_step(member, now_us);
         }
         self.leave_out_some();
+    }
+
+    /// Names a member whose state is right, as an operator must if no majority agrees for long. The
+    /// member that would decide may be absent, or need a snapshot, which diverged ones do not send.
+    pub(crate) fn trust_right_state(&mut self) {
+        let patience_us = DIVERGED_TIMEOUTS * self.options.member.election_timeout_us;
+        if self.calm.since_us.is_none_or(|since_us| self.now_us() < since_us + patience_us) {
+            return;
+        }
+        let is_right_but_stopped = |member: &NodeId| {
+            let is_stopped = self.status(*member).is_some_and(|status| status.divergence.is_some());
+            is_stopped && !self.has_diverged(*member)
+        };
+        if let Some(member) = self.expected_members().into_iter().find(is_right_but_stopped) {
+            self.record(Who::Member(member), format_args!("is trusted by the operator"));
+            self.submit(member, Event::TrustState);
+        }
     }
 
     /// Whether all [expected](World::expected_members) members run, follow one leader, and have

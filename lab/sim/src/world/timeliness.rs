@@ -267,8 +267,8 @@ impl<A: Application> World<A> {
         let is_steady = |member: NodeId| {
             let process = self.timeliness.healthy.get(&member);
             let is_healthy = process.is_some() && process == healthy_before.get(&member);
-            let is_running = statuses.get(&member).is_some_and(|own| own.quarantine.is_none());
-            (is_healthy || is_calm && is_running) && self.network.is_sound(*id, member, now_us)
+            let is_running = statuses.get(&member).is_some_and(|own| !own.refuses_requests());
+            (is_healthy || is_calm) && is_running && self.network.is_sound(*id, member, now_us)
         };
         let is_frozen = !is_calm && (self.is_obscure() || self.counts.of(Fault::AlarmRaised) > 0);
         if is_frozen || !is_steady(*id) || !status.configuration.is_quorum(is_steady) {
@@ -299,6 +299,7 @@ impl<A: Application> World<A> {
                 && self.network.is_sound(leader.id, member, self.now_us())
                 && status.soft_state.leader == Some(leader.id)
                 && status.configuration.members().any(|id| id == member)
+                && status.divergence.is_none()
                 && leader.applied <= status.applied_state.applied.index
         });
 
