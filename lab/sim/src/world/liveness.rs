@@ -99,11 +99,14 @@ impl<A: Application> World<A> {
         if self.calm.since_us.is_none_or(|since_us| self.now_us() < since_us + patience_us) {
             return;
         }
-        let is_right_but_stopped = |member: &NodeId| {
-            let is_stopped = self.status(*member).is_some_and(|status| status.divergence.is_some());
-            is_stopped && !self.has_diverged(*member)
+
+        // The trusted member must take over as the leader, so it must not lag.
+        let right_but_stopped = |member: NodeId| {
+            let status = self.status(member).filter(|status| status.divergence.is_some())?;
+            (!self.has_diverged(member)).then_some((status.last, member))
         };
-        if let Some(member) = self.expected_members().into_iter().find(is_right_but_stopped) {
+        let candidates = self.expected_members().into_iter().filter_map(right_but_stopped);
+        if let Some((_, member)) = candidates.max() {
             self.record(Who::Member(member), format_args!("is trusted by the operator"));
             self.submit(member, Event::TrustState);
         }
