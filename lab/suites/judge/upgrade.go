@@ -350,7 +350,7 @@ func (u *upgrade) checkOldBuildRefuses(m *testbed.Host, message string) {
 }
 
 // versionOf returns what a build supports, which is the version of a new cluster of one member.
-func (u *upgrade) versionOf(b build) (found version) {
+func (u *upgrade) versionOf(b build) version {
 	// Another program has the same features as the server, but not its commands.
 	if !u.front.isServer {
 		asServer := &upgrade{trial: u.trial, front: etcdFront}
@@ -363,11 +363,12 @@ func (u *upgrade) versionOf(b build) (found version) {
 	m.Start(u.front.commandOf(b, m, []*testbed.Host{m})...)
 	defer m.Kill()
 	u.begin(b, m)
-	u.mustAwait("the version of "+b.name, func() bool {
-		found = u.versionAt(m)
-		return found.features > 0
-	})
-	return found
+
+	// A new cluster has the version of the first release until its leader has raised it. That entry
+	// may follow the first write, but precedes the second.
+	u.mustPut(m, "first", "")
+	u.mustPut(m, "second", "")
+	return u.versionAt(m)
 }
 
 func (u *upgrade) awaitVersion(v version) {
