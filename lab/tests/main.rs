@@ -19,6 +19,7 @@ mod dev;
 mod differential;
 mod directory;
 mod discovery;
+mod elections;
 mod etcd_client;
 mod etcdctl;
 mod first_start;
