@@ -175,21 +175,4 @@ impl Locations {
         });
         ranges.reduce(|(after, _), (_, last)| (after, last))
     }
-
-    /// The end of the newest run that does not fit into `bytes` together with all later ones.
-    pub(crate) fn index_keeping(&self, mut bytes: u64) -> Option<Index> {
-        for extent in self.extents.iter().rev() {
-            if extent.bytes <= bytes {
-                bytes -= extent.bytes;
-                continue;
-            }
-            for run in extent.runs.iter().rev() {
-                let Some(rest) = bytes.checked_sub(u64::from(run.bytes)) else {
-                    return Some(extent.last_of(run));
-                };
-                bytes = rest;
-            }
-        }
-        None
-    }
 }

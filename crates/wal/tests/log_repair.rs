@@ -248,15 +248,17 @@ fn open_resets_the_log_if_the_state_machine_is_ahead() {
 }
 
 #[test]
-fn the_retained_bytes_start_at_a_batch_boundary() {
+fn the_retained_bytes_count_headers_and_padding() {
     let (state, entries) = log();
-    let (wal, _) = open(&FaultDisk::new(state), 2, &last_applied(4, 1));
-    let size = entries[0].bytes().len() as u64;
+    let (mut wal, _) = open(&FaultDisk::new(state), 2, &last_applied(20, 1));
     assert_eq!(wal.index_keeping(0), Index(20));
-    assert_eq!(wal.index_keeping(2 * size - 1), Index(20));
-    assert_eq!(wal.index_keeping(2 * size), Index(18));
-    assert_eq!(wal.index_keeping(7 * size), Index(14));
-    assert_eq!(wal.index_keeping(u64::MAX), Index(0));
+    assert_eq!(wal.index_keeping(wal.bytes()), Index(0));
+
+    let (before, bytes) =
+        (wal.bytes(), entries.iter().map(|entry| entry.bytes().len() as u64).sum());
+    let up_to = wal.log_id_at(wal.index_keeping(bytes)).expect("it is in the log");
+    wal.purge(up_to, &configuration()).expect("works");
+    assert!((bytes..before).contains(&wal.bytes()), "{} of {before} bytes", wal.bytes());
 }
 
 #[test]

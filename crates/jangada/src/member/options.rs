@@ -31,8 +31,8 @@ pub struct Options {
     /// How many committed entries may wait for a leader's state machine on a worker. Further
     /// commands wait before they enter the log. By default 65,536.
     pub unapplied_entries_max: u64,
-    /// The most bytes of persisted entries that the log retains for lagging followers, to spare
-    /// them a snapshot. By default 64 MiB.
+    /// How many bytes of the log stay for lagging followers, to spare them a snapshot, although the
+    /// state machine has persisted their entries. By default 64 MiB.
     pub trailing_bytes_max: u64,
     /// The size in bytes up to which the log may grow for the receiver of a snapshot, which needs
     /// the entries that are committed in the meantime. Twice the snapshot's size comes on top. By

@@ -257,11 +257,20 @@ impl<D: Disk> Wal<D> {
         self.file.free_bytes()
     }
 
-    /// The lowest purge index that keeps at most `bytes` bytes of entries, at the granularity of
-    /// batches or of 64 KiB, whichever is less.
+    /// The highest purge index that keeps the newest `bytes` of the log. Headers and padding count,
+    /// because with small entries they take most of the space.
     #[must_use]
     pub fn index_keeping(&self, bytes: u64) -> Index {
-        self.groups.root.entries.locations.index_keeping(bytes).unwrap_or(self.base().index)
+        let mut later_bytes = 0;
+        let released = self.segments.iter().rev().find(|segment| {
+            let is_enough = bytes <= later_bytes;
+            later_bytes += segment.end;
+            is_enough
+        });
+        let locations = &self.groups.root.entries.locations;
+        released
+            .and_then(|segment| locations.last_up_to(segment.number))
+            .unwrap_or(self.base().index)
     }
 
     /// The log ID of the entry at `index`, or of the base; `None` outside the log.
