@@ -94,8 +94,9 @@ pub struct Header {
     pub time_ms: u64,
     /// The proposal that created the entry.
     pub proposal_id: ProposalId,
-    /// For how many milliseconds of its term the leader had been able to take commands. No clock's
-    /// jump and no outage advances it, so sessions expire by it. 0 in a no-op or a configuration.
+    /// For how many milliseconds leaders had been able to take commands. A term may begin again at
+    /// 0. No clock's jump and no outage advances it, so sessions expire by it. 0 in a no-op or a
+    /// configuration.
     pub lease_time_ms: u64,
 }
 

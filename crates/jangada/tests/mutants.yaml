@@ -338,6 +338,24 @@ mutants:
     before: ".min(2 * self.interval_us);"
     after: ".min(200 * self.interval_us);"
 
+- name: long_batch_is_not_announced
+  bug: A leader begins a long batch before its followers know that it is committed
+  find: cargo test --workspace --test node a_long_command_causes
+  prints: a_long_command_causes
+  edits:
+  - file: crates/jangada/src/member/apply/mod.rs
+    before: "true => self.replication.piggyback.sent_commit(),"
+    after: "true => self.replication.piggyback.sent_commit().max(self.raft.commit_index()),"
+
+- name: long_batch_excuses_nobody
+  bug: The member that is first done with a long batch gives up on the others
+  find: cargo test --workspace --test node a_long_command_causes
+  prints: a_long_command_causes
+  edits:
+  - file: crates/jangada/src/member/apply/long_batches.rs
+    before: "now_us + (now_us - began_us)"
+    after: "began_us"
+
 - name: false_alarm_is_forgotten
   bug: A leader with regular short pauses is replaced after each
   find: cargo test --workspace --test node after_a_false_alarm

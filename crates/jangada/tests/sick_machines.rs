@@ -8,7 +8,7 @@ use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_net::{ForwardRefusal, PeerMessage};
 
 use crate::cluster::Cluster;
-use crate::cluster::machines::{Remembers, Whole};
+use crate::cluster::machines::{LONG, Remembers, Whole};
 
 const MS: u64 = 1_000;
 const SECOND: u64 = 1_000_000;
@@ -344,4 +344,56 @@ fn a_slow_leader_stays_for_its_priority_and_after_a_transfer() {
     let elections = scene.elections();
     scene.cluster.pass(120 * SECOND);
     assert_eq!((scene.cluster.leader(), scene.elections()), (Some(chosen), elections));
+}
+
+/// Lets the leader and its followers each need so long for one command. Returns the elections.
+fn apply_slowly(seed: u64, leader_us: u64, follower_us: u64) -> u64 {
+    let mut scene = Scene::with(3, seed, 10, Options::default());
+    let (leader, cluster) = (scene.leader, &mut scene.cluster);
+    // In a steady stream of commands, the leader would hold the commit index back.
+    for name in ["command", "command", "long"] {
+        cluster.pass_until(cluster.now_us() + 1500);
+        cluster.propose_named(leader, name);
+    }
+
+    let mut done_us = std::collections::BTreeMap::new();
+    let end_us = cluster.now_us() + 3 * leader_us.max(follower_us);
+    while cluster.now_us() < end_us {
+        for id in 1..=3 {
+            if cluster.member(id).machine().rows().iter().any(|row| row.starts_with(LONG)) {
+                let needed_us = if id == leader { leader_us } else { follower_us };
+                done_us.entry(id).or_insert(cluster.now_us() + needed_us);
+            }
+        }
+        cluster.frozen = (1..=3).filter(|id| done_us.get(id) > Some(&cluster.now_us())).collect();
+        cluster.round();
+    }
+    scene.elections()
+}
+
+#[test]
+fn a_long_command_causes_no_election() {
+    for (leader_us, follower_us) in [(3, 3), (5, 3), (3, 5), (20, 12), (12, 20)] {
+        let (_, most) = spread(|seed| apply_slowly(seed, leader_us * SECOND, follower_us * SECOND));
+        assert_eq!(most, 0, "the leader needs {leader_us} s, and its followers {follower_us} s");
+    }
+}
+
+#[test]
+fn a_leader_that_hangs_in_a_long_command_is_replaced() {
+    assert_eq!(apply_slowly(0, 5 * SECOND, 20 * MS), 1);
+}
+
+#[test]
+fn the_lease_time_of_commands_goes_on_under_the_next_leader() {
+    let mut scene = Scene::new(3, 0);
+    let stamp_ms = |scene: &Scene| {
+        scene.cluster.member(scene.client).last_entry().unwrap().header().lease_time_ms
+    };
+    scene.serve(3 * SECOND);
+    let before_ms = stamp_ms(&scene);
+    scene.cluster.frozen.insert(scene.leader);
+    scene.serve(SECOND);
+    assert_eq!(scene.elections(), 1);
+    assert!((before_ms + 700..before_ms + 1000).contains(&stamp_ms(&scene)), "{before_ms} ms");
 }

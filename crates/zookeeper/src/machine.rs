@@ -1,14 +1,20 @@
 //! The state machine that the library drives.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::time::Instant;
 
 use jangada::raw::{
     ApplyResult, Entry, Placement, SnapshotError, SnapshotSupport, SnapshotView, StateMachine,
 };
+use jangada_entry::EntryType;
 
 use crate::service::Shared;
 use crate::state::{Command, State};
+use crate::tree::Tree;
+
+/// Deleting so many nodes takes some milliseconds, or on a starved machine much longer.
+const LONG_NODES: usize = 10_000;
 
 /// Applies commands to a [`Service`](crate::service::Service), which it shares with the
 /// connections.
@@ -52,6 +58,17 @@ impl StateMachine for Machine {
                 results.push(ApplyResult { reply: (), digest });
             }
         });
+    }
+
+    /// The end of a session deletes all of its ephemeral nodes.
+    fn is_long(&self, entries: &[Entry]) -> bool {
+        let commands = entries.iter().filter(|entry| entry.kind() == EntryType::Command);
+        let ended = commands.filter_map(|entry| Command::ended_session(entry.payload()));
+        let nodes_of = |session| {
+            let count = |tree: &Tree| tree.ephemerals().get(&session).map_or(0, BTreeSet::len);
+            self.service.with(|service| count(service.state().tree()))
+        };
+        ended.map(nodes_of).sum::<usize>() >= LONG_NODES
     }
 
     fn begin_history(&mut self, date_ms: u64) {

@@ -183,6 +183,13 @@ pub trait StateMachine: Send + 'static {
         Poll::Ready(entries.len())
     }
 
+    /// Whether an [inline](Placement::Inline) state machine may need a good part of an election
+    /// timeout for this batch. Members then allow for each other's silence. `entries` may include
+    /// entries that are no commands. A state machine that wraps another must pass this call on.
+    fn is_long(&self, _entries: &[Entry]) -> bool {
+        false
+    }
+
     /// A checksum of the whole state, computed every [`StateMachine::CHECKSUM_INTERVAL`] entries.
     /// It reveals differences that no [digest](ApplyResult::digest) shows. A member that differs
     /// from the majority is quarantined until a snapshot replaces its state.

@@ -191,6 +191,7 @@ impl<M: StateMachine> Member<M> {
     ) {
         assert!(self.now.monotonic_us <= now.monotonic_us, "the monotonic clock never goes back");
         self.now = now;
+        self.applying.long_batches.step_begun(now.monotonic_us);
         if !self.effects.is_empty() {
             effects.append(&mut self.effects);
         }

@@ -21,6 +21,7 @@ use jangada_raft::Index;
 use crate::machine::snapshot::{
     DigestView, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, SnapshotView,
 };
+use crate::machine::versions::QUICK_ELECTIONS_LEVEL;
 use crate::machine::versions::Versions;
 use crate::machine::{self as raw, ApplyResult, BatchEnd, NextTimer, Placement, is_timer};
 use crate::member::ProposeError;
@@ -350,6 +351,7 @@ impl<S: Replicated> raw::StateMachine for Replica<S> {
     }
 
     fn versions_changed(&mut self, versions: Versions) {
+        self.sessions.lease_time_goes_on = versions.feature_level >= QUICK_ELECTIONS_LEVEL;
         self.storage.versions_changed(versions);
     }
 

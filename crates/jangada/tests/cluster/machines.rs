@@ -11,6 +11,9 @@ use jangada::raw::{
     SnapshotView, StateMachine, StepResult,
 };
 
+/// How a command begins that takes long.
+pub(crate) const LONG: &[u8] = b"long";
+
 /// The persisted state, which survives a crash.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Kept(Arc<Mutex<Durable>>);
@@ -236,6 +239,10 @@ impl StateMachine for Whole {
 
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<usize>>) {
         remember(&mut self.rows, commands, results);
+    }
+
+    fn is_long(&self, entries: &[Entry]) -> bool {
+        entries.iter().any(|entry| entry.payload().starts_with(LONG))
     }
 
     fn snapshots(&self) -> SnapshotSupport {

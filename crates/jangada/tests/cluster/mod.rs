@@ -268,9 +268,13 @@ impl<M: Remembers> Cluster<M> {
 
     /// Proposes a command as a client of this member would, and does not wait.
     pub(crate) fn propose_on(&mut self, id: u64) {
+        self.propose_named(id, "command");
+    }
+
+    pub(crate) fn propose_named(&mut self, id: u64, name: &str) {
         self.proposed += 1;
         self.requests.insert(self.proposed, (self.now_us, None));
-        let command = format!("command {:040}", self.proposed);
+        let command = format!("{name} {:040}", self.proposed);
         let mut buffer = EntryBuilder::buffer(command.len());
         buffer.extend_from_slice(command.as_bytes());
         let process = self.running.get_mut(&id).unwrap();

@@ -202,7 +202,7 @@ impl ReadGuard<'_> {
     }
 
     /// The number of keys in an interval, including deleted ones that are not compacted.
-    fn keys_in(&self, key: &[u8], range_end: &[u8]) -> u64 {
+    pub(super) fn keys_in(&self, key: &[u8], range_end: &[u8]) -> u64 {
         match Interval::new(key, range_end) {
             Interval::One(_) => 1,
             interval => interval.bounds().map_or(0, |bounds| self.store().keys().records(bounds)),

@@ -16,6 +16,7 @@ pub(crate) mod export;
 mod hash_kv;
 mod keys_examined;
 pub(crate) mod list_part;
+mod long_batches;
 pub(crate) mod outline;
 pub(crate) mod prefetch;
 mod ranking;

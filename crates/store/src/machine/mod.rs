@@ -178,6 +178,12 @@ impl StateMachine for KvMachine {
         }
     }
 
+    fn is_long(&self, entries: &[Entry]) -> bool {
+        let commands = entries.iter().filter(|entry| entry.kind() == EntryType::Command);
+        let payloads = commands.map(|entry| (entry.bytes(), committed(entry)));
+        self.reader.is_long(payloads)
+    }
+
     /// Whether the command is accepted while disk space or memory is low. All are, except those
     /// that add data: puts, lease grants and a standby's replays.
     fn is_essential(&self, version: u16, command: &[u8]) -> bool {

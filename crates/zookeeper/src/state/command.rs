@@ -8,7 +8,7 @@ use jangada_entry::EntryBuilder;
 use super::Origin;
 use crate::acl::Caller;
 use crate::ensemble::ServerId;
-use crate::wire::{Malformed, Put, Reader, Request};
+use crate::wire::{Malformed, Put, Reader, Request, op};
 
 /// The secret with which a client resumes its session.
 pub(crate) type Password = [u8; 16];
@@ -188,6 +188,17 @@ impl<'a> Command<'a> {
             [10] => Command::Lineage { expected: reader.string()?, lineage: reader.string()? },
             _ => return Err(Malformed),
         })
+    }
+
+    /// The session that an encoded command may end.
+    pub(crate) fn ended_session(bytes: &[u8]) -> Option<i64> {
+        match Command::decode(bytes).ok()? {
+            Command::Expire { session, .. } => Some(session),
+            Command::Write(SessionWrite {
+                session, content: Content::Request(request), ..
+            }) => request.starts_with(&op::CLOSE_SESSION.to_be_bytes()).then_some(session),
+            _ => None,
+        }
     }
 
     /// Whether an ensemble without space must still accept the command. Clients need sessions,

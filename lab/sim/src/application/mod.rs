@@ -262,6 +262,10 @@ impl<M: StateMachine> StateMachine for Recorder<M> {
         self.machine.poll_prefetch(entries, waker)
     }
 
+    fn is_long(&self, entries: &[Entry]) -> bool {
+        self.machine.is_long(entries)
+    }
+
     fn is_write_delayed(&self) -> bool {
         self.machine.is_write_delayed()
     }

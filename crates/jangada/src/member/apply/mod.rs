@@ -10,6 +10,7 @@
 pub(super) mod applier;
 mod batches;
 pub(super) mod lending;
+mod long_batches;
 pub(super) mod timer_entries;
 
 use std::collections::VecDeque;
@@ -26,6 +27,7 @@ use crate::member::log::entry_cache::bytes_of;
 use crate::member::{Effect, LogRead, LogReader, Member, Now};
 use applier::{Applier, Change, Progress};
 use batches::batch_len;
+use long_batches::LongBatches;
 
 /// How long the member waits before it polls a stalled state machine again: about the time in which
 /// a disk writes a few megabytes.
@@ -57,6 +59,16 @@ pub(super) struct Applying {
     /// Wakes the driver when a prefetch ends. Without a waker, the member polls as in a write
     /// stall.
     waker: Option<Waker>,
+    pub(super) long_batches: LongBatches,
+}
+
+/// What applying an inline batch needs to know of its member.
+#[derive(Clone, Copy)]
+struct Circumstances {
+    boot_id: u64,
+    now_us: u64,
+    /// The commit index that all members can know.
+    announced: Index,
 }
 
 impl Applying {
@@ -65,10 +77,10 @@ impl Applying {
         if self.has_more { Some(now.monotonic_us) } else { machine }
     }
 
-    /// Applies entries until one must wait for a prefetch. Returns their number and changes.
+    /// Applies entries until one must wait. Returns their number and changes.
     fn apply_ready<M: StateMachine>(
         &mut self,
-        boot_id: u64,
+        Circumstances { boot_id, now_us, announced }: Circumstances,
         applier: &mut Applier<M>,
         entries: &[Entry],
         effects: &mut Vec<Effect<M::Reply>>,
@@ -77,8 +89,16 @@ impl Applying {
         while !rest.is_empty()
             && let Poll::Ready(count) = applier.poll_prefetch(rest, self.waker.as_ref())
         {
-            let ready = rest.split_off(..count).filter(|ready| !ready.is_empty());
-            let ready = ready.expect("poll_prefetch returns from 1 to the number of entries");
+            let split = rest.split_at_checked(count);
+            let Some((ready @ [.., last], later)) = split else {
+                panic!("poll_prefetch returns from 1 to the number of entries")
+            };
+            if applier.machine().is_long(ready)
+                && !self.long_batches.begin(last.log_id().index, announced, now_us)
+            {
+                break;
+            }
+            rest = later;
             self.write_stall = None;
             changes.append(&mut apply_and_reply(boot_id, applier, ready, effects));
         }
@@ -189,13 +209,14 @@ impl<M: StateMachine> Member<M> {
     /// Applies a batch from the entry cache. An inline state machine borrows the entries, since a
     /// clone costs two atomic operations.
     fn apply_cached(&mut self, from: Index, last: Index) {
+        let circumstances = self.circumstances();
         let (cache, bytes_max) = (&self.log.entry_cache, self.options.apply_bytes_max);
         if let Some(applier) = self.applier.inline()
             && let Some(entries) = cache.slice(from, last, bytes_max)
         {
             let entries = &entries[..batch_len::<M>(entries)];
             let (count, changes) =
-                self.applying.apply_ready(self.boot_id, applier, entries, &mut self.effects);
+                self.applying.apply_ready(circumstances, applier, entries, &mut self.effects);
             self.applying.prefetching.extend(entries[count..].iter().cloned());
             return self.applied_inline(bytes_of(&entries[..count]), changes);
         }
@@ -278,17 +299,29 @@ impl<M: StateMachine> Member<M> {
     /// Applies the ready part of a batch on this thread, and keeps the rest for later. Each entry
     /// may wait for its own prefetch, so the rest is neither copied nor scanned.
     fn apply_inline(&mut self, mut batch: VecDeque<Entry>) {
+        let circumstances = self.circumstances();
         let applier = self.applier.inline().expect("only an inline state machine prefetches");
         let entries = batch.make_contiguous();
         let (count, changes) =
-            self.applying.apply_ready(self.boot_id, applier, entries, &mut self.effects);
+            self.applying.apply_ready(circumstances, applier, entries, &mut self.effects);
         let bytes = bytes_of(&entries[..count]);
         batch.drain(..count);
         self.applying.prefetching = batch;
         self.applied_inline(bytes, changes);
     }
 
+    fn circumstances(&self) -> Circumstances {
+        let announced = match self.leads() {
+            true => self.replication.piggyback.sent_commit(),
+            false => self.raft.commit_index(),
+        };
+        Circumstances { boot_id: self.boot_id, now_us: self.now.monotonic_us, announced }
+    }
+
     fn applied_inline(&mut self, bytes: u64, changes: Vec<Change>) {
+        if let Some(index) = self.applying.long_batches.unannounced.take() {
+            self.replication.piggyback.mark_awaited(index);
+        }
         self.snapshots.saver.applied(bytes);
         self.proposals.unresolved.batch_applied(&self.effects, self.applier.state().applied.term);
         self.check_replay();

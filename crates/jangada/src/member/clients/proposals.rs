@@ -310,7 +310,9 @@ impl<M: StateMachine> Member<M> {
     /// Turns the submitted commands into entries, with the assigned log IDs and the times.
     pub(in crate::member) fn stamp(&mut self, range: &LogIdRange) {
         let time_ms = self.cluster_time();
-        let lease_time_ms = self.availability.lease_time_us / 1000;
+        let (led_ms, goes_on) =
+            (self.availability.lease_time_us / 1000, self.has_quick_elections());
+        let lease_time_ms = self.log.lease_stamps.next(self.raft.term(), led_ms, goes_on);
         let mut submissions = std::mem::take(&mut self.proposals.submissions);
         let mut index = range.prev.index;
         for Submission { builder, .. } in submissions.drain(..) {

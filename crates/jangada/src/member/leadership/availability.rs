@@ -138,7 +138,7 @@ impl<M: StateMachine> Member<M> {
         }
 
         let has_had_its_chance = self.availability.led_us >= Some(self.grace_us());
-        if self.has_lost_contact() && has_had_its_chance {
+        if self.has_lost_contact() && has_had_its_chance && !self.excuses_silence() {
             self.input(Input::StepDown);
         }
     }

@@ -38,7 +38,18 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// Whether the peers may still be applying a long batch.
+    fn excuses_silence(&self) -> bool {
+        self.applying.long_batches.excuses_silence(self.now.monotonic_us)
+    }
+
     fn timer(&mut self, timer: Timer) {
+        let judges_silence =
+            matches!(timer, Timer::Election | Timer::MinElectionTimeout | Timer::QuorumCheck);
+        if judges_silence && self.excuses_silence() {
+            return self.timers.restart(timer, self.now);
+        }
+
         // A member that could not lead does not campaign.
         let campaigns = matches!(timer, Timer::Election | Timer::FastElectionTimeout);
         if campaigns {
@@ -127,8 +138,9 @@ impl<M: StateMachine> Member<M> {
             self.effects.extend(self.connections.peers().map(pulse));
         }
 
-        let leader = self.leader();
-        for peer in self.suspicion.check(now_us, |peer| has_groups || leader == Some(peer)) {
+        let (leader, is_excused) = (self.leader(), self.excuses_silence());
+        let is_expected = |peer| !is_excused && (has_groups || leader == Some(peer));
+        for peer in self.suspicion.check(now_us, is_expected) {
             self.suspect(peer);
             if has_groups {
                 tracing::info!(host = %peer, "a host is silent, so its groups elect other leaders");

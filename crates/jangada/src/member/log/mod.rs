@@ -17,6 +17,7 @@ use crate::machine::snapshot::SnapshotSupport;
 use crate::member::clients::proposals::UNSETTLED_BYTES_MAX;
 use crate::member::hosted::budgets::Resource;
 use crate::member::log::entry_cache::EntryCache;
+use crate::member::time::lease_stamps::LeaseStamps;
 use crate::member::{Effect, LogPurge, LogWritten, Member, Now};
 use writer::Writer;
 
@@ -41,6 +42,7 @@ pub(super) struct OwnLog {
     pub(super) persist_to: Option<Index>,
     /// See [`Member::withhold_saved_entries`].
     pub(super) withholds_saved_entries: bool,
+    pub(super) lease_stamps: LeaseStamps,
 }
 
 impl OwnLog {
@@ -54,6 +56,7 @@ impl OwnLog {
             purge_due_us: now.monotonic_us + PURGE_INTERVAL_US,
             persist_to: None,
             withholds_saved_entries: false,
+            lease_stamps: LeaseStamps::default(),
         }
     }
 
@@ -78,8 +81,10 @@ impl<M: StateMachine> Member<M> {
             if write.reset.is_some() {
                 self.log.entry_cache = EntryCache::new(range.prev);
                 self.log.last_purged = range.prev;
+                self.log.lease_stamps.log_replaced();
             } else {
                 self.log.entry_cache.truncate_after(range.prev);
+                self.log.lease_stamps.log_truncated(range.prev.index);
             }
             let mut entries = std::mem::take(&mut self.log.incoming);
             for entry in entries.drain(..) {
@@ -91,7 +96,9 @@ impl<M: StateMachine> Member<M> {
                     range.term_at(log_id.index) == Some(log_id.term),
                     "member invariant 1: an entry enters under its assigned log ID"
                 );
-                self.time.observe(entry.header().time_ms, self.now);
+                let header = entry.header();
+                self.time.observe(header.time_ms, self.now);
+                self.log.lease_stamps.appended(&header);
                 self.observations.appended(self.boot_id, &entry);
                 self.log.entry_cache.push(entry);
             }

@@ -39,6 +39,10 @@ impl CommitPiggyback {
         self.awaited = self.awaited.max(index);
     }
 
+    pub(in crate::member) fn sent_commit(&self) -> Index {
+        self.sent_commit
+    }
+
     /// Records an append. The stream is steady if the last one was sent within `window_us`.
     fn entries_sent(&mut self, now_us: u64, window_us: u64) {
         if self.entries_us < now_us {

@@ -3,6 +3,7 @@
 
 pub(super) mod clocks;
 pub(super) mod cluster_time;
+pub(super) mod lease_stamps;
 pub(super) mod pings;
 
 use std::collections::BTreeSet;

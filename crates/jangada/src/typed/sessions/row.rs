@@ -61,10 +61,12 @@ impl LastUse {
         now.term.is_forced_since(self.term)
     }
 
-    /// For how long a session has certainly been idle at the entry `now`. Each term's lease time
-    /// starts at 0, so only that of the present term is known.
-    pub(super) fn idle_ms(self, now: LastUse) -> u64 {
-        let used_ms = if self.term == now.term { self.lease_time_ms } else { 0 };
+    /// For how long a session has certainly been idle at the entry `now`. The lease time of a later
+    /// term has started at 0, unless it `goes_on`. Even then it has, if it is the lower one.
+    pub(super) fn idle_ms(self, now: LastUse, goes_on: bool) -> u64 {
+        let is_same_count =
+            self.term == now.term || goes_on && self.lease_time_ms <= now.lease_time_ms;
+        let used_ms = if is_same_count { self.lease_time_ms } else { 0 };
         now.lease_time_ms.saturating_sub(used_ms)
     }
 }

@@ -20,7 +20,7 @@
 //! leaves out pauses and outages, in which Alice could not have used her session. Suppose that the
 //! timeout is 60 minutes, and that entry 13 has the lease time 5 minutes. The first command with 65
 //! minutes or more ends her session, even if Bob has proposed that command. Alice's command 4 is
-//! then refused as `Unknown`. A new leader's lease time starts at 0, and so does her timeout.
+//! then refused as `Unknown`. A new leader goes on from the last command's lease time.
 //!
 //! A forced member applies its whole log, with entries that the lost members had overwritten. The
 //! reply to such an entry must never answer the command that took its place. So a forced
@@ -102,6 +102,8 @@ pub struct SessionTable {
     /// A digest of the sessions that have ended while the current entry is applied, or 0 if none
     /// has. `apply` mixes this value into the entry's digest, and resets it.
     ended_digest: u64,
+    /// Whether the cluster's version lets the lease time go on from one term to the next.
+    pub(crate) lease_time_goes_on: bool,
 }
 
 /// What to do with a command of a session.
@@ -120,10 +122,15 @@ impl SessionTable {
         if !limits.has_room_for_one_session() {
             return Err(SessionTableError::InvalidLimits);
         }
-        let rows = BTreeMap::new();
-        let by_last_use = BTreeSet::new();
-        let changed = BTreeSet::new();
-        Ok(SessionTable { limits, rows, by_last_use, changed, bytes: 0, ended_digest: 0 })
+        Ok(SessionTable {
+            limits,
+            rows: BTreeMap::new(),
+            by_last_use: BTreeSet::new(),
+            changed: BTreeSet::new(),
+            bytes: 0,
+            ended_digest: 0,
+            lease_time_goes_on: false,
+        })
     }
 
     /// Rebuilds a table from its [rows](SessionTable::rows), in any order. No row counts as
@@ -308,7 +315,8 @@ impl SessionTable {
     /// before a forced recovery.
     fn expire(&mut self, now: LastUse) {
         while let Some(&(last_use, session)) = self.by_last_use.first()
-            && (last_use.idle_ms(now) >= self.limits.timeout_ms() || last_use.is_before_force(now))
+            && (last_use.idle_ms(now, self.lease_time_goes_on) >= self.limits.timeout_ms()
+                || last_use.is_before_force(now))
         {
             self.end(session);
         }

@@ -236,6 +236,21 @@ fn neither_a_jump_of_the_cluster_time_nor_a_new_leader_shortens_a_session() {
     assert_eq!(counter.add(session, 1, 0), Refused(Unknown));
 }
 
+#[test]
+fn a_lease_time_that_goes_on_ends_a_session_across_terms() {
+    // The second leader either goes on from the last command, or has had to start at 0.
+    for start_ms in [5_000_000, 0] {
+        let mut counter = Counter::new();
+        counter.table.lease_time_goes_on = true;
+        counter.open();
+        for (term, led_ms, open) in [(2, 0, 1), (3, 999, 1), (4, 1000, 0)] {
+            (counter.term, counter.now_ms) = (Term(term), start_ms + led_ms);
+            assert_eq!(counter.apply(SessionCommand::Plain(b"add")), Applied(term - 1));
+            assert_eq!(counter.table.open_sessions(), open, "in term {term}, from {start_ms} ms");
+        }
+    }
+}
+
 /// Invariants 2 and 3: one table stays in memory, and the other is stored and loaded at random.
 #[test]
 fn a_table_that_is_loaded_from_its_changed_rows_gives_the_same_results() {
