@@ -14,13 +14,13 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
-use jangada_listen::{Limiter, Limits};
+use jangada_listen::{Limiter, Limits, Resource};
 use serde_json::{Map, Value, json};
 use tokio::net::UdpSocket;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::member::{Caller, Member, work};
-use crate::{Settings, dns, http, leader};
+use crate::member::{Caller, Consistency, Member, View, work};
+use crate::{Settings, dns, http, leader, queries};
 use amplification::{Allowance, Draw, Size, Subject, search};
 use fake_member::Fake;
 
@@ -377,4 +377,58 @@ fn a_session_with_many_locks_is_over_once_its_check_fails_and_the_leader_release
         }
     });
     assert_eq!([consul.count("held/"), consul.count("timer/session/")], [0; 2]);
+}
+
+impl Consul {
+    /// Registers a node with an instance of `web`, whose check has this status.
+    fn register(&mut self, node: usize, status: &str) {
+        let entry = json!({
+            "Node": format!("n{node}"),
+            "Address": "10.0.0.1",
+            "Service": {"Service": "web", "Tags": [format!("tag{node}")]},
+            "Check": {"Name": "alive", "ServiceID": "web", "Status": status},
+        });
+        assert!(self.answer(put("catalog/register", &entry)));
+    }
+
+    fn view(&self, query: queries::Query) -> impl Future<Output = Arc<View>> {
+        let caller = Caller::new(CLIENT, self.limiter.share_of(CLIENT));
+        async move { self.member.query(&caller, query, Consistency::Stale, None).await.unwrap() }
+    }
+}
+
+#[test]
+fn equal_queries_that_arrive_together_are_computed_once() {
+    let mut consul = Consul::within(&Limits::least());
+    (0..400).for_each(|node| consul.register(node, "passing"));
+    let selection = queries::Selection { service: "web".into(), ..Default::default() };
+    let queries = (0..20).map(|_| consul.view(queries::Query::DnsService(selection.clone())));
+
+    // The answer needs a thread, so the first query is still waiting when the others arrive.
+    let threads = consul.limiter.local_share().try_reserve(Resource::DiskReads, 1 << 20);
+    let views = consul.runtime.block_on(async {
+        let mut all = std::pin::pin!(futures_util::future::join_all(queries));
+        assert!(futures_util::FutureExt::now_or_never(&mut all).is_none());
+        drop(threads);
+        all.await
+    });
+    assert!(views.iter().all(|view| Arc::ptr_eq(view, &views[0])));
+}
+
+#[test]
+fn the_checks_of_a_node_do_not_depend_on_other_instances_of_its_services() {
+    let mut consul = Consul::within(&Limits::least());
+    let index = |consul: &Consul| {
+        let view =
+            consul.runtime.block_on(consul.view(queries::Query::ChecksOfNode("n1".into(), None)));
+        let queries::Answer::Http { page, .. } = &view.answer else { unreachable!() };
+        assert!(String::from_utf8_lossy(&page.body).contains(r#""ServiceTags":["tag1"]"#));
+        view.index
+    };
+    consul.register(1, "passing");
+    let first = index(&consul);
+    consul.register(2, "passing");
+    assert_eq!(index(&consul), first);
+    consul.register(1, "critical");
+    assert!(index(&consul) > first);
 }

@@ -7,6 +7,7 @@
 
 mod audit;
 mod reserve;
+mod turns;
 mod views;
 mod writes;
 
@@ -29,6 +30,8 @@ use crate::metrics::Metrics;
 use crate::settings::Settings;
 use crate::state::agents::MemberUrls;
 use crate::storage::{Ages, Budget, Identity, Plan, Transaction};
+#[cfg(test)]
+pub(crate) use views::View;
 use views::Views;
 pub(crate) use views::Wait;
 

@@ -17,7 +17,11 @@
 //!
 //! Blocking queries do not watch the store themselves, because a watch may wake without a change.
 //! Each distinct query has one *refresh task* instead, which watches the spans, computes the next
-//! view, and hands it to all requests that wait.
+//! view, and hands it to all requests that wait. A list of the catalog that looks as before wakes
+//! none of them.
+//!
+//! Equal queries that find no current view take turns. The first computes one, and the others use
+//! that, unless they have arrived after a later change.
 //!
 //! Invariants:
 //! 1. A change after a view's revision has a revision above the view's index. So a client that has
@@ -26,8 +30,9 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -39,6 +44,7 @@ use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use tokio::sync::watch;
 
+use super::turns::Turns;
 use super::{Caller, Consistency, Member, work};
 use crate::error::Result;
 use crate::queries::{Answer, Query};
@@ -68,6 +74,8 @@ pub(crate) struct View {
     spans: Spans,
     /// The newest revision up to which the spans are known to be unchanged.
     verified: AtomicI64,
+    /// The hash of the answer's body, once a blocking query has needed it.
+    body_hash: OnceLock<u64>,
 }
 
 impl View {
@@ -88,18 +96,33 @@ impl View {
         self.index > index || is_rolled_back
     }
 
-    /// Whether the roles and the view's keys are unchanged. If so, the next check starts from the
-    /// store's current revision.
-    fn is_current(&self, store: &ReadHandle) -> bool {
+    /// Whether the roles are unchanged, and the view's keys have not changed up to `revision`. If
+    /// they are still unchanged, the next check starts from the store's current revision.
+    fn is_current_as_of(&self, revision: i64, store: &ReadHandle) -> bool {
         let guard = store.read();
+        if store.auth_version() != self.auth_version
+            || guard.compaction_generation() != self.compaction_generation
+        {
+            return false;
+        }
         let verified = self.verified.load(Ordering::Relaxed);
-        let is_current = store.auth_version() == self.auth_version
-            && guard.compaction_generation() == self.compaction_generation
-            && (guard.revision() == verified || !self.spans.have_changed(&guard, verified));
+        if verified >= revision {
+            return true;
+        }
+        let is_current = guard.revision() == verified || !self.spans.have_changed(&guard, verified);
         if is_current {
             self.verified.store(guard.revision(), Ordering::Relaxed);
         }
         is_current
+    }
+
+    fn is_current(&self, store: &ReadHandle) -> bool {
+        self.is_current_as_of(i64::MAX, store)
+    }
+
+    fn body_hash(&self, hasher: &RandomState) -> Option<u64> {
+        let Answer::Http { page, .. } = &self.answer else { return None };
+        Some(*self.body_hash.get_or_init(|| hasher.hash_one(&page.body)))
     }
 }
 
@@ -120,6 +143,9 @@ type Update = Option<Result<Arc<View>>>;
 /// A member's cached views and running refresh tasks.
 pub(super) struct Views {
     cache: Cache<Key, Arc<View>, ByMemory>,
+    /// The queries whose view is being computed.
+    computing: Turns<Key, Arc<View>>,
+    hasher: RandomState,
     /// The channel of each running refresh task.
     refresh_tasks: Mutex<BTreeMap<Key, watch::Sender<Update>>>,
 }
@@ -138,7 +164,8 @@ impl Views {
     pub(super) fn new(cache_bytes: u64) -> Views {
         let views = (cache_bytes / LARGE_VIEW_BYTES).max(1) as usize;
         let cache = Cache::with_weighter(views, cache_bytes, ByMemory);
-        Views { cache, refresh_tasks: Mutex::default() }
+        let (computing, hasher) = (Turns::new(), RandomState::new());
+        Views { cache, computing, hasher, refresh_tasks: Mutex::default() }
     }
 
     /// Drops all cached views.
@@ -184,12 +211,31 @@ impl<B: MemberApi> Member<B> {
     /// and otherwise newly computed.
     async fn view(&self, caller: &Caller, key: &Key) -> Result<Arc<View>> {
         let store = self.api.store();
-        let is_cached = key.0.is_cached();
-        if is_cached
-            && let Some(view) = self.views.cache.get(key).filter(|view| view.is_current(store))
-        {
+        if !key.0.is_cached() {
+            return self.compute_view(caller, key).await;
+        }
+        if let Some(view) = self.views.cache.get(key).filter(|view| view.is_current(store)) {
             return Ok(view);
         }
+
+        // Only changes before its arrival must be in a query's answer. If a busy service had to be
+        // unchanged until now, every query in the line would compute its own.
+        let arrived = store.read().revision();
+        let place = self.views.computing.join(key);
+        let mut last_view = place.last_result.lock().await;
+        if let Some(view) = last_view.as_ref().filter(|view| view.is_current_as_of(arrived, store))
+        {
+            return Ok(Arc::clone(view));
+        }
+        *last_view = None;
+        let view = self.compute_view(caller, key).await?;
+        self.views.cache.insert(Arc::clone(key), Arc::clone(&view));
+        *last_view = Some(Arc::clone(&view));
+        Ok(view)
+    }
+
+    async fn compute_view(&self, caller: &Caller, key: &Key) -> Result<Arc<View>> {
+        let store = self.api.store();
         self.metrics.renders.increment();
         let compaction_generation = store.read().compaction_generation();
         let owned_key = Arc::clone(key);
@@ -207,7 +253,7 @@ impl<B: MemberApi> Member<B> {
         };
         let auth_version = plan.auth_version;
         let verified = AtomicI64::new(revision);
-        let view = Arc::new(View {
+        Ok(Arc::new(View {
             answer,
             index,
             revision,
@@ -215,11 +261,8 @@ impl<B: MemberApi> Member<B> {
             compaction_generation,
             spans,
             verified,
-        });
-        if is_cached {
-            self.views.cache.insert(Arc::clone(key), Arc::clone(&view));
-        }
-        Ok(view)
+            body_hash: OnceLock::new(),
+        }))
     }
 
     /// Waits for a view that is no older than `seen`, and has a higher index than the client's.
@@ -233,9 +276,13 @@ impl<B: MemberApi> Member<B> {
     ) -> Update {
         let _waiting = self.metrics.count_waiting();
         let revision = seen.revision;
+        // A client with another index has seen another view, whose body is not known.
+        let knows_body = key.0.is_catalog_list() && seen.index == wait.index;
+        let seen_hash = knows_body.then(|| seen.body_hash(&self.views.hasher)).flatten();
+        let differs = |view: &View| !knows_body || view.body_hash(&self.views.hasher) != seen_hash;
         let mut updates = self.subscribe(caller, key, seen);
         let is_newer = |update: &Update| match update {
-            Some(Ok(view)) => view.index > wait.index && view.revision >= revision,
+            Some(Ok(view)) => view.index > wait.index && view.revision >= revision && differs(view),
             Some(Err(_)) => true,
             None => false,
         };

@@ -130,6 +130,11 @@ impl<B: MemberApi> Member<B> {
                 leases.clear();
                 Ok(None)
             }
+            Ok(Reply { result: Err(error @ KvError::PrefixFull(id)), .. }) => {
+                let description = self.api.store().read().describe_full_prefix(id);
+                let description = description.unwrap_or_else(|| error.to_string());
+                Err(Error::Refused(http::StatusCode::INSUFFICIENT_STORAGE, description))
+            }
             Ok(Reply { result: Err(error), .. }) => retry_if_auth_changed(error),
             Err(error) => Err(error),
         };

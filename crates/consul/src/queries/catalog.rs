@@ -375,7 +375,7 @@ pub(super) fn checks_of_service(
     nodes: &NodeFilter,
 ) -> Result<Page> {
     let checks = txn.records(&paths::checks_of_service(name))?;
-    render_checks(txn, filter, checks, nodes)
+    render_checks(txn, filter, Tags::of_services(), checks, nodes)
 }
 
 pub(super) fn checks_of_node(
@@ -387,7 +387,7 @@ pub(super) fn checks_of_node(
     let mut checks = all_on_node(txn, Kind::Check, name)?;
     let node = txn.record(&paths::node(name))?.or_else(|| implicit_node(own));
     checks.extend(node.as_ref().and_then(json::serf_health));
-    render_checks(txn, filter, checks, &NodeFilter::default())
+    render_checks(txn, filter, Tags::of_one_node(), checks, &NodeFilter::default())
 }
 
 /// Returns the checks whose status has the name `state`, or all checks if `state` is `any`.
@@ -397,19 +397,24 @@ pub(super) fn checks_in_state(
     state: &str,
     nodes: &NodeFilter,
 ) -> Result<Page> {
-    let mut checks = txn.records::<Check>(CHECKS)?;
-    checks.extend(txn.records(NODES)?.iter().filter_map(json::serf_health));
-    checks.retain(|check| state == "any" || check.status.name() == state);
-    render_checks(txn, filter, checks, nodes)
+    let is_wanted = |status: Status| state == "any" || status.name() == state;
+    let mut checks = txn.records_if(CHECKS, |check: &Check| is_wanted(check.status))?;
+    // A node without an agent has a check that always passes.
+    if is_wanted(Status::Passing) {
+        let nodes = txn.records_if(NODES, |node: &Node| node.is_implicit)?;
+        checks.extend(nodes.iter().filter_map(json::serf_health));
+    }
+    render_checks(txn, filter, Tags::of_services(), checks, nodes)
 }
 
 fn render_checks(
     txn: &mut Transaction<'_>,
     filter: &Filter,
+    mut tags: Tags,
     checks: Vec<Stored<Check>>,
     nodes: &NodeFilter,
 ) -> Result<Page> {
-    let mut shown = Tags::default().show(txn, checks, nodes)?;
+    let mut shown = tags.show(txn, checks, nodes)?;
     ShownCheck::retain_matching(&mut shown, filter)?;
     Page::render(txn, &shown)
 }
@@ -448,13 +453,25 @@ impl Serialize for ShownCheck {
     }
 }
 
-/// The tags of instances, by the prefix of the service and the path of the instance. Each service
-/// is read as one range, because a blocking query would need a watch for each of thousands of
-/// single keys.
-#[derive(Default)]
-pub(super) struct Tags(BTreeMap<String, BTreeMap<String, Rc<[String]>>>);
+/// The tags of the instances that have been read.
+pub(super) struct Tags {
+    by_path: BTreeMap<String, Rc<[String]>>,
+    /// The prefixes of the services that have been read whole; `None` if instances are read singly.
+    services: Option<BTreeSet<String>>,
+}
 
 impl Tags {
+    /// Reads each service as one range, because a blocking query would need a watch for each of
+    /// thousands of single keys.
+    fn of_services() -> Tags {
+        Tags { by_path: BTreeMap::new(), services: Some(BTreeSet::new()) }
+    }
+
+    /// Reads single instances, so that the query does not depend on those of other nodes.
+    pub(super) fn of_one_node() -> Tags {
+        Tags { by_path: BTreeMap::new(), services: None }
+    }
+
     /// Sorts checks by node and ID, and gives each its tags. Leaves out the checks that the user
     /// may not read, and those on nodes that do not match `nodes`.
     pub(super) fn show(
@@ -483,12 +500,18 @@ impl Tags {
 
     fn of(&mut self, txn: &mut Transaction<'_>, check: &Check) -> Result<Rc<[String]>> {
         let Some(service) = check.service() else { return Ok(Rc::default()) };
-        if !self.0.contains_key(&service) {
-            let instances = txn.records::<Instance>(&service)?.into_iter();
-            let tags = instances.map(|instance| (instance.path(), instance.value.tags.into()));
-            self.0.insert(service.clone(), tags.collect());
-        }
-        let instance = paths::instance(&check.service_name, &check.node, &check.service_id);
-        Ok(self.0[&service].get(&instance).cloned().unwrap_or_default())
+        let path = paths::instance(&check.service_name, &check.node, &check.service_id);
+        let instances = match &mut self.services {
+            _ if self.by_path.contains_key(&path) => Vec::new(),
+            Some(services) if services.contains(&service) => Vec::new(),
+            Some(services) => {
+                services.insert(service.clone());
+                txn.records::<Instance>(&service)?
+            }
+            None => Vec::from_iter(txn.record::<Instance>(&path)?),
+        };
+        let tags = instances.into_iter().map(|one| (one.path(), one.value.tags.into()));
+        self.by_path.extend(tags);
+        Ok(self.by_path.get(&path).cloned().unwrap_or_default())
     }
 }

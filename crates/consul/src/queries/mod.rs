@@ -196,6 +196,12 @@ impl Query {
         })
     }
 
+    /// Whether the answer lists nodes, services or checks. Most changes of the keys that such a
+    /// query reads leave its answer as it is.
+    pub(crate) fn is_catalog_list(&self) -> bool {
+        matches!(self, Query::Filtered(..)) || self.shape().is_some()
+    }
+
     /// Returns the query without its filter, and that filter.
     fn split(&self) -> Result<(&Query, Filter)> {
         let Query::Filtered(query, text) = self else { return Ok((self, Filter::default())) };

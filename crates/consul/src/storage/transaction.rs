@@ -282,12 +282,39 @@ impl<'a> Transaction<'a> {
         prefix: &str,
         mut visit: impl FnMut(&mut Self, Stored<T>) -> Result<usize>,
     ) -> Result<()> {
+        self.visit_records(prefix, |txn, record, _| visit(txn, record))
+    }
+
+    /// Returns the records of [`Transaction::records`] that are wanted. The others take no memory.
+    /// This is only for queries.
+    pub(crate) fn records_if<T: Record>(
+        &mut self,
+        prefix: &str,
+        is_wanted: impl Fn(&T) -> bool,
+    ) -> Result<Vec<Stored<T>>> {
+        let mut wanted = Vec::new();
+        self.visit_records(prefix, |_, record: Stored<T>, bytes| {
+            if !is_wanted(&record) {
+                return Ok(0);
+            }
+            wanted.push(record);
+            Ok(size_of::<Stored<T>>() + bytes)
+        })?;
+        Ok(wanted)
+    }
+
+    /// `visit` also gets the memory of each record, and returns how many bytes it keeps.
+    fn visit_records<T: Record>(
+        &mut self,
+        prefix: &str,
+        mut visit: impl FnMut(&mut Self, Stored<T>, usize) -> Result<usize>,
+    ) -> Result<()> {
         self.watch(prefix);
         self.scan(Span::below(prefix).request(), |txn, row| {
-            txn.count_record(&row);
+            let bytes = txn.count_record(&row);
             txn.check_budget()?;
             let record = row.parse::<T>().filter(|record| !record.is_hidden());
-            let kept_bytes = record.map_or(Ok(0), |record| visit(txn, record))?;
+            let kept_bytes = record.map_or(Ok(0), |record| visit(txn, record, bytes))?;
             txn.kept_bytes += kept_bytes;
             Ok(ControlFlow::Continue(()))
         })
