@@ -9,6 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use jangada_listen::{ResponseMemory, Share};
 
 use super::audit::Audited;
+use super::bursts::{Backlog, PIECE_BYTES, SharedEvent};
 use super::liveness::Lease;
 use super::sasl::Exchange;
 use super::statistics::Statistics;
@@ -17,8 +18,9 @@ use crate::acl::Identities;
 use crate::state::Password;
 use crate::wire::{Code, Put, op, put_frame, put_reply};
 
-/// Limits a connection's [backlog](Connection::backlog_bytes), as does the limiter's total for
-/// responses. A client reaches the limit if it does not read its events.
+/// Limits the output of a connection that could not wait for room. The limiter's total for
+/// responses limits its own part of that too. A client reaches a limit if it does not read its
+/// events.
 const BACKLOG_BYTES_MAX: usize = 128 << 20;
 
 /// The memory of a request in a connection's queues, without its bytes.
@@ -108,6 +110,8 @@ pub(crate) struct Connection {
     /// Whether the next step must propose the unanswered writes again.
     pub(super) must_repeat: bool,
 
+    /// What is sent before `output`, during a burst of events.
+    backlog: Backlog,
     pub(super) output: Vec<u8>,
     /// The limiter's memory for `output`.
     pub(super) memory: ResponseMemory,
@@ -115,7 +119,7 @@ pub(crate) struct Connection {
     pub(super) wanted_bytes: usize,
     /// The part of `output` that could not wait for room: events, and the replies to reads that a
     /// later write would have overtaken.
-    backlog_bytes: usize,
+    urgent_bytes: usize,
     /// Each request whose reply is in `output`, for the latency statistics.
     pub(super) answered: Vec<Answered>,
     /// Whether the driver has been woken since the connection's last step.
@@ -231,6 +235,7 @@ impl Connection {
     pub(super) fn new(client: Client, identities: Identities) -> Connection {
         Connection {
             memory: ResponseMemory::new(&client.share),
+            backlog: Backlog::new(&client.share),
             client,
             session: 0,
             timeout_ms: 0,
@@ -257,7 +262,7 @@ impl Connection {
             must_repeat: false,
             output: Vec::new(),
             wanted_bytes: 0,
-            backlog_bytes: 0,
+            urgent_bytes: 0,
             answered: Vec::new(),
             is_woken: false,
             audited: None,
@@ -345,19 +350,20 @@ impl Connection {
         if self.is_closed() {
             return false;
         }
-        self.backlog_bytes += bytes;
+        self.urgent_bytes += bytes;
 
         // The whole buffer counts. It grows by an eighth, where `Vec` would double it.
         let (length, capacity) = (self.output.len(), self.output.capacity());
         let capacity =
             if length + bytes <= capacity { capacity } else { length + length / 8 + bytes };
-        if self.backlog_bytes <= BACKLOG_BYTES_MAX.min(self.memory.total_bytes())
+        if self.urgent_bytes <= BACKLOG_BYTES_MAX.min(self.memory.total_bytes())
             && self.memory.grow_urgently_to(capacity).is_ok()
         {
             self.output.reserve_exact(capacity - length);
         } else {
             let client = self.client.address;
             tracing::warn!(%client, "closed a connection that does not read what it has asked for");
+            self.backlog = Backlog::new(&self.client.share);
             self.output = Vec::new();
             self.memory.settle(0);
             self.close();
@@ -365,9 +371,20 @@ impl Connection {
         !self.is_closed()
     }
 
-    /// Removes the output, which keeps its memory until it is sent.
+    /// How many bytes wait to be sent.
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.backlog.bytes() + self.output.len()
+    }
+
+    /// Removes the output, or a piece of it during a burst. It keeps its memory until it is sent.
     pub(super) fn take_output(&mut self) -> Bytes {
-        self.backlog_bytes = 0;
+        let piece = self.backlog.pop(&self.client.share).unwrap_or_else(|| self.take_own_output());
+        // What remains of a backlog may be output that could not wait.
+        self.urgent_bytes = self.urgent_bytes.saturating_sub(piece.len());
+        piece
+    }
+
+    fn take_own_output(&mut self) -> Bytes {
         self.memory.finish(std::mem::take(&mut self.output).into())
     }
 
@@ -382,22 +399,30 @@ impl Connection {
         self.answered.shrink_to(places(self.answered.len(), self.answered.capacity()));
     }
 
-    /// Queues the event of a watch, unless the connection is closed.
-    pub(super) fn send_event(&mut self, kind: EventKind, path: &str, zxid: i64) {
-        if self.make_room_now(EVENT_BYTES + path.len()) {
-            self.put_event(kind, path, zxid);
+    /// Whether an event of `bytes` bytes should be shared with other connections.
+    pub(super) fn has_backlog_with(&self, bytes: usize) -> bool {
+        self.backlog.bytes() > 0 || self.urgent_bytes + bytes > PIECE_BYTES
+    }
+
+    /// Queues an event without copying it. Returns false if there is no room for that.
+    pub(super) fn send_shared_event(&mut self, event: &SharedEvent) -> bool {
+        if self.is_closed() || self.unsent_bytes() > BACKLOG_BYTES_MAX {
+            return false;
         }
+        if !self.output.is_empty() {
+            self.output.shrink_to_fit();
+            let earlier = self.take_own_output();
+            self.backlog.push_own(earlier);
+        }
+        let is_queued = self.backlog.push_shared(event, &self.client.share);
+        self.statistics.sent += u64::from(is_queued);
+        is_queued
     }
 
     /// Queues an event for which the caller has made room.
     pub(super) fn put_event(&mut self, kind: EventKind, path: &str, zxid: i64) {
         self.statistics.sent += 1;
-        put_reply(&mut self.output, EVENT_XID, zxid, |out| {
-            out.put_i32(kind as i32);
-            out.put_i32(CONNECTED);
-            out.put_string(path);
-            Ok(())
-        });
+        put_event(&mut self.output, kind, path, zxid);
     }
 
     /// Queues the response to the handshake. If the connection has no session, the response has
@@ -414,4 +439,14 @@ impl Connection {
             }
         });
     }
+}
+
+/// Appends the frame of an event.
+pub(super) fn put_event(out: &mut Vec<u8>, kind: EventKind, path: &str, zxid: i64) {
+    put_reply(out, EVENT_XID, zxid, |out| {
+        out.put_i32(kind as i32);
+        out.put_i32(CONNECTED);
+        out.put_string(path);
+        Ok(())
+    });
 }

@@ -303,7 +303,7 @@ impl Service {
                     self.touches.schedule(id, connection, now + RETRY_PAUSE, &mut self.woken);
                 }
             }
-            if connection.is_closed() || !connection.output.is_empty() {
+            if connection.is_closed() || connection.unsent_bytes() > 0 {
                 connection.wake(&mut self.woken);
             }
         }

@@ -19,6 +19,7 @@
 
 pub(crate) mod audit;
 mod auth;
+mod bursts;
 mod connection;
 mod liveness;
 mod pipeline;
@@ -35,6 +36,7 @@ use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
 pub(crate) use auth::Authentication;
+use bursts::SharedEvents;
 use bytes::BufMut;
 pub(crate) use connection::Connection;
 pub use connection::{Client, ConnectionId};
@@ -139,6 +141,7 @@ pub struct Service {
     /// The ID of the newest connection.
     connection_last: ConnectionId,
     watches: Watches,
+    shared_events: SharedEvents,
     /// The touches that this member has to send to the leader.
     touches: Touches,
     /// The deadlines of all sessions, while this member leads.
@@ -167,6 +170,7 @@ impl Shared {
             connections: BTreeMap::new(),
             connection_last: ConnectionId(entropy >> 1),
             watches: Watches::default(),
+            shared_events: SharedEvents::default(),
             touches: Touches::default(),
             countdown: Countdown::default(),
             statistics: Statistics::default(),
@@ -382,6 +386,8 @@ impl Service {
         if !watchers.is_empty() {
             self.measurements.fired_watches[kind as usize - 1].observe(watchers.len() as f64);
         }
+        let (zxid, mut shared) = (self.state.zxid(), None);
+        let bytes = connection::EVENT_BYTES + path.len();
         for id in watchers {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             if verdicts.len() == VERDICTS_MAX {
@@ -393,7 +399,13 @@ impl Service {
             let may_read =
                 acl.is_public(acl::READ) || *verdicts.entry((id, *acl.id())).or_insert_with(check);
             if may_read {
-                connection.send_event(kind, path, self.state.zxid());
+                let put = |out: &mut Vec<u8>| connection::put_event(out, kind, path, zxid);
+                let store = || self.shared_events.store(bytes, put);
+                let is_shared = connection.has_backlog_with(bytes)
+                    && connection.send_shared_event(shared.get_or_insert_with(store));
+                if !is_shared && connection.make_room_now(bytes) {
+                    connection.put_event(kind, path, zxid);
+                }
                 connection.wake(&mut self.woken);
             }
 

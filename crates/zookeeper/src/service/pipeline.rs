@@ -186,8 +186,11 @@ impl Service {
         }
         if let Some(Waiting::Members { is_requested }) = &mut connection.waiting {
             step.wait = (!std::mem::replace(is_requested, true)).then_some(Wait::Members);
-        } else if can_send && !connection.output.is_empty() && connection.may_send(now) {
+        } else if can_send && connection.unsent_bytes() > 0 && connection.may_send(now) {
             step.output = connection.take_output();
+            if connection.unsent_bytes() > 0 {
+                connection.wake(&mut self.woken);
+            }
             let measured = &mut self.measurements;
             let arrivals = connection.answered.drain(..).map(|request| {
                 let arrived = Duration::from_nanos(request.arrived_ns);
@@ -202,12 +205,12 @@ impl Service {
         connection.memory.settle(connection.output.capacity());
         // A connection must not wait for memory while it holds some. Once its output is sent, the
         // next step tries again.
-        if can_send && step.output.is_empty() && connection.output.is_empty() {
+        if can_send && step.output.is_empty() && connection.unsent_bytes() == 0 {
             step.wanted_bytes = connection.wanted_bytes;
         }
         connection.shrink_queues();
         step.unanswered = connection.serial_unanswered();
-        step.is_closed = connection.is_closed() && connection.output.is_empty();
+        step.is_closed = connection.is_closed() && connection.unsent_bytes() == 0;
         step.wants_input =
             connection.inbox.len() < PENDING_MAX && connection.held_bytes < HELD_BYTES_MAX;
         step.request_bytes = connection.held_bytes;
@@ -375,7 +378,7 @@ impl<'a> Pipeline<'a> {
         while let Some(bytes) = self.connection.inbox.front().map(|frame| frame.bytes.clone()) {
             let connection = &*self.connection;
             let has_room = connection.pending.len() < PENDING_MAX
-                && connection.output.len() < OUTPUT_BYTES_FULL;
+                && connection.unsent_bytes() < OUTPUT_BYTES_FULL;
             let progress = match connection.phase {
                 _ if connection.waiting.is_some() || !has_room => Progress::Waits,
                 Phase::New => self.begin_handshake(&Connect::decode(&bytes)?, step, now),
@@ -708,7 +711,7 @@ impl<'a> Pipeline<'a> {
         let connection = &mut *self.connection;
         let has_room = match connection.serial_answered < connection.serial_sent {
             true => connection.make_room_now(bytes),
-            false => connection.output.len() < OUTPUT_BYTES_FULL && connection.make_room(bytes),
+            false => connection.unsent_bytes() < OUTPUT_BYTES_FULL && connection.make_room(bytes),
         };
         if !has_room {
             return false;

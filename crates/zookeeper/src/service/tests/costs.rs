@@ -284,22 +284,31 @@ fn large_reads_between_two_writes_are_answered_at_the_pace_of_the_client() {
 }
 
 #[test]
-fn the_events_of_one_multi_for_many_watchers_stay_within_twice_the_total() {
+fn a_burst_of_events_is_kept_once_and_reaches_all_its_watchers_in_order() {
     let mut cluster = Cluster::new();
     let writer = cluster.connect(0, None);
     let path = format!("/{}", "a".repeat(10_000));
     cluster.ask(&writer, &[create(&path, "", 0)]);
-    for _ in 0..100 {
-        let watcher = cluster.connect(1, None);
-        cluster.ask(&watcher, &[with_number(op::ADD_WATCH, "/", 1)]);
+    let watchers: Vec<_> = (0..100).map(|_| cluster.connect(1, None)).collect();
+    for watcher in &watchers {
+        cluster.ask(watcher, &[with_number(op::ADD_WATCH, "/", 1)]);
     }
     let burst = multi(&vec![set(&path, ""); 100]);
     let taken = measure(|| drop(cluster.ask(&writer, &[burst])));
-    let output = |service: &mut Service| service.connections().map(|own| own.output.len()).sum();
-    let queued: usize = cluster.members[1].with(output);
-    assert!((16 * MIB..34 * MIB).contains(&queued), "{queued} bytes");
-    // The limiter allows twice its total of 16 MiB. The rest is for the command on all members.
-    assert!(taken.bytes_max < 40 * MIB as u64, "{} bytes", taken.bytes_max);
+    // A copy for each watcher would take 100 MB.
+    assert!(taken.bytes_max < 10 * MIB as u64, "{} bytes", taken.bytes_max);
+
+    for watcher in &watchers {
+        let (mut requests, mut sizes) = (vec![get("/missing")], Vec::new());
+        while sizes.len() < 101 {
+            let step = cluster.step(watcher, &std::mem::take(&mut requests));
+            assert!(!step.is_closed && !step.output.is_empty(), "after {} frames", sizes.len());
+            let mut frames = Reader(&step.output);
+            sizes.extend(std::iter::from_fn(|| frames.buffer().ok()?).map(<[u8]>::len));
+        }
+        assert!(sizes[..100].iter().all(|size| *size > path.len()), "the reply comes last");
+    }
+    assert_eq!(cluster.response_bytes(), 0);
 }
 
 #[test]
