@@ -294,6 +294,7 @@ impl<M: StateMachine> Member<M> {
             self.time.next_us(self.now),
             self.proposals.next_us(),
             self.can_submit_held().then_some(now_us),
+            self.paused_for_catch_up_us().filter(|_| self.proposals.holds_any()),
             self.reads.next_us(),
             self.leader_calls.next_us(),
             self.admin_requests.next_us(),

@@ -203,6 +203,9 @@ impl<M: StateMachine> Member<M> {
         if self.time.is_awaited() || self.awaits_earlier_commands() {
             return 0;
         }
+        if self.paused_for_catch_up_us().is_some() {
+            return 0;
+        }
         // While space is short, the state machine decides which commands may enter the log.
         if self.has_backlog() || self.applier.is_lent() && self.refuses_for_space() {
             return 0;

@@ -5,6 +5,7 @@
 //! moves the bytes: the leader offers a transfer, the peer accepts it, and chunks follow within a
 //! window and a rate limit. A broken transfer can resume after the last staged chunk.
 
+mod catch_up;
 mod counts;
 mod receiver;
 mod retention;

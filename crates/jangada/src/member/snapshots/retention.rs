@@ -15,6 +15,7 @@
 use jangada_raft::Index;
 
 use super::TRANSFER_TIMEOUT_US;
+use super::catch_up::{CatchUp, pause_end_us};
 use crate::machine::StateMachine;
 use crate::member::Member;
 
@@ -33,18 +34,24 @@ pub(super) struct Retention {
     hinted_bytes: u64,
     /// When the retention ends unless the peer makes progress. `None` during the transfer.
     until_us: Option<u64>,
+    /// `None` during the transfer.
+    catch_up: Option<CatchUp>,
 }
 
 impl Retention {
     /// The retention for a transfer whose snapshot ends at `last`.
     pub(super) fn after(last: Index, hinted_bytes: u64) -> Retention {
-        Retention { after: last, sent_bytes: 0, hinted_bytes, until_us: None }
+        Retention { after: last, sent_bytes: 0, hinted_bytes, until_us: None, catch_up: None }
     }
 
     /// Records that the peer holds the entries up to `held`, and gives it time for the next ones.
     pub(super) fn advance(&mut self, held: Index, now_us: u64) {
         self.after = held;
         self.until_us = Some(now_us + TRANSFER_TIMEOUT_US);
+    }
+
+    fn slows_writers(&self) -> bool {
+        self.catch_up.is_some_and(|catch_up| catch_up.slows_writers)
     }
 }
 
@@ -59,6 +66,12 @@ impl<M: StateMachine> Member<M> {
         self.snapshots.retained.retain(|peer, retention| {
             let Some(until_us) = retention.until_us else { return senders.contains_key(peer) };
             let held = raft.held_index(*peer).unwrap_or_default();
+            let slowed_writers = retention.slows_writers();
+            let begin = || CatchUp::begin(now_us, held.max(retention.after), applied);
+            retention.catch_up.get_or_insert_with(begin).observe(now_us, held, applied);
+            if retention.slows_writers() && !slowed_writers {
+                tracing::info!(%peer, "slowing writes by up to half, so that a member can catch up");
+            }
             if held <= retention.after {
                 return now_us < until_us;
             }
@@ -67,6 +80,12 @@ impl<M: StateMachine> Member<M> {
             retention.advance(held, now_us);
             held < applied
         });
+    }
+
+    /// Until when this leader holds new commands back for a peer that cannot catch up.
+    pub(in crate::member) fn paused_for_catch_up_us(&self) -> Option<u64> {
+        let is_slowed = self.snapshots.retained.values().any(Retention::slows_writers);
+        is_slowed.then(|| pause_end_us(self.now.monotonic_us)).flatten()
     }
 
     /// The log must keep the entries after this index, unless it then has more than so many bytes.
