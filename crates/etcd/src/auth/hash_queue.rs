@@ -7,6 +7,10 @@
 //! then connection. Since names can be invented, half of an address's permits go to users who have
 //! logged in from it before.
 //!
+//! When clients give up in the queue, the oldest request that still waits is about to give up too,
+//! so its hash would be wasted. If they all try again, nobody ever gets in. So from the first
+//! abandoned request until the queue is empty, most permits go to the newest requests.
+//!
 //! Invariants:
 //! 1. The number of hashes in progress never exceeds the number of permits.
 //! 2. While a permit is free, no request waits.
@@ -28,6 +32,10 @@ const WAITING_MAX: usize = 1024;
 /// table takes 32 KiB.
 const REMEMBERED_MAX: usize = 4096;
 
+/// During an overload, one permit in this many still goes to the request whose turn it is, so that
+/// a patient client gets in.
+const FAIR_TURN_INTERVAL: u64 = 4;
+
 /// A request's group at each level, outermost first: its address, whether the user has logged in
 /// from there, the user, and the port.
 type Path = [u64; 4];
@@ -45,6 +53,8 @@ struct State {
     /// The number of unused permits.
     free: usize,
     waiting: Group,
+    /// The permits that have been passed on during an overload; `None` without one.
+    overloaded_turns: Option<u64>,
     /// Hashes of the pairs of user and address that have logged in. The slot of each follows from
     /// its hash.
     remembered: Vec<u64>,
@@ -70,7 +80,8 @@ struct Group {
 impl HashQueue {
     pub(super) fn new(at_once: usize) -> Arc<HashQueue> {
         let remembered = vec![0; REMEMBERED_MAX];
-        let state = State { free: at_once, waiting: Group::default(), remembered };
+        let waiting = Group::default();
+        let state = State { free: at_once, waiting, overloaded_turns: None, remembered };
         Arc::new(HashQueue { state: Mutex::new(state), hasher: RandomState::new() })
     }
 
@@ -107,6 +118,9 @@ impl HashQueue {
             let path = self.path(&state, remote, user);
             if state.waiting.len >= WAITING_MAX {
                 state.waiting.drop_closed();
+                if state.waiting.len < WAITING_MAX {
+                    state.overloaded_turns.get_or_insert(0);
+                }
             }
             if state.waiting.len >= WAITING_MAX {
                 let has_room = state.waiting.evict_for(&path);
@@ -135,19 +149,48 @@ impl HashQueue {
     /// Gives a returned permit to the next waiting request, or frees it.
     fn release_permit(self: Arc<HashQueue>) {
         let mut state = self.lock();
-        while let Some(waiter) = state.waiting.pop() {
+        while let Some(waiter) = state.pop() {
             match waiter.send(HashPermit(Some(Arc::clone(&self)))) {
-                Ok(()) => return,
+                Ok(()) => {
+                    state.overloaded_turns = state.overloaded_turns.map(|turns| turns + 1);
+                    return;
+                }
                 // The client has disconnected. The permit is emptied, because dropping a full one
                 // would call this function again, and deadlock on the lock.
                 Err(mut permit) => drop(permit.0.take()),
             }
+            state.overloaded_turns.get_or_insert(0);
         }
+        state.overloaded_turns = None;
         state.free += 1;
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn pop(&mut self) -> Option<Waiter> {
+        let is_fair_turn =
+            self.overloaded_turns.is_none_or(|turns| turns.is_multiple_of(FAIR_TURN_INTERVAL));
+        self.waiting.pop(if is_fair_turn { End::Front } else { End::Back })
+    }
+}
+
+/// An end of the queues. The newest requests and groups are at the back.
+#[derive(Clone, Copy)]
+enum End {
+    Front,
+    Back,
+}
+
+impl End {
+    fn pop<T>(self, queue: &mut VecDeque<T>) -> Option<T> {
+        match self {
+            End::Front => queue.pop_front(),
+            End::Back => queue.pop_back(),
+        }
     }
 }
 
@@ -184,16 +227,16 @@ impl Group {
         self.groups[at].1.push(rest, waiter);
     }
 
-    /// Takes the next request, and moves its groups to the end of their queues.
-    fn pop(&mut self) -> Option<Waiter> {
+    /// Takes the request at `end`, and moves its groups to the back of their queues.
+    fn pop(&mut self, end: End) -> Option<Waiter> {
         // An innermost group has only waiters, and any other has only subgroups.
-        if let Some(waiter) = self.waiters.pop_front() {
+        if let Some(waiter) = end.pop(&mut self.waiters) {
             self.len -= 1;
             return Some(waiter);
         }
 
-        let (key, mut group) = self.groups.pop_front()?;
-        let waiter = group.pop();
+        let (key, mut group) = end.pop(&mut self.groups)?;
+        let waiter = group.pop(end);
         if group.len > 0 {
             self.groups.push_back((key, group));
         }
@@ -345,6 +388,16 @@ mod tests {
         asked.push(("elsewhere", ask(&queue, "10.0.0.2:4", "ada")));
         let expected = ["made up", "elsewhere", "known", "made up", "made up"];
         assert_eq!(order(permit, asked), expected);
+    }
+
+    #[test]
+    fn once_a_client_has_given_up_most_permits_go_to_the_newest() {
+        let (queue, permit) = taken();
+        drop(ask(&queue, "10.0.0.1:1", "root"));
+        let of_port = |port| (port, ask(&queue, &format!("10.0.0.1:{port}"), "root"));
+        let asked = ["2", "3", "4", "5", "6", "7", "8"].map(of_port).into();
+        assert_eq!(order(permit, asked), ["2", "8", "7", "6", "3", "5", "4"]);
+        assert_eq!(queue.lock().overloaded_turns, None, "an empty queue ends the overload");
     }
 
     #[test]

@@ -211,7 +211,11 @@ impl Pool {
 
     /// Takes a request out of the queue. Returns false if it has been granted.
     pub(super) fn cancel(&mut self, ticket: Ticket) -> bool {
-        self.queue.remove(ticket).is_some()
+        let was_waiting = self.queue.remove(ticket).is_some();
+        if was_waiting && !self.usage.resource.can_be_hoarded() {
+            self.queue.note_overload();
+        }
+        was_waiting
     }
 
     /// Reports a request that is still waiting. If the queue has stalled, closes connections

@@ -5,6 +5,10 @@
 //! alone would still let a put of a few bytes wait for a megabyte from each connection. So after
 //! each turn, smaller requests go first, until together they have had as much as that turn took.
 //!
+//! When clients give up in the queue, those that have waited longest are about to give up too, and
+//! the work for them is wasted. So until the queue is empty again, every other request that is
+//! served is the newest one.
+//!
 //! Invariants:
 //! 1. Every request is served in the end, however many others arrive.
 
@@ -18,7 +22,7 @@ pub(super) type Ticket = u64;
 
 /// Waiting requests, each with a value of type `T`.
 pub(super) struct FairQueue<T> {
-    waiting: HashMap<Ticket, Waiting<T>>,
+    waiting: BTreeMap<Ticket, Waiting<T>>,
     /// The tickets, by client and by connection.
     turns: Rotation<ClientId, Rotation<u64, BTreeSet<Ticket>>>,
     /// The amounts with their tickets.
@@ -26,6 +30,8 @@ pub(super) struct FairQueue<T> {
     /// How much smaller requests may still take before the next turn.
     credit: usize,
     ticket_last: Ticket,
+    /// During an overload: whether the newest request is served next.
+    is_newest_next: Option<bool>,
 }
 
 struct Waiting<T> {
@@ -38,7 +44,7 @@ struct Waiting<T> {
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
         let (waiting, turns, by_amount) = Default::default();
-        FairQueue { waiting, turns, by_amount, credit: 0, ticket_last: 0 }
+        FairQueue { waiting, turns, by_amount, credit: 0, ticket_last: 0, is_newest_next: None }
     }
 }
 
@@ -60,6 +66,12 @@ impl<T> FairQueue<T> {
 
     /// Removes the request that is served next, and returns its amount and its value.
     pub(super) fn pop(&mut self) -> Option<(usize, T)> {
+        let is_newest_next = self.is_newest_next;
+        self.is_newest_next = is_newest_next.map(|is_next| !is_next);
+        if is_newest_next == Some(true) {
+            return self.remove(*self.waiting.last_key_value()?.0);
+        }
+
         let (smallest, ticket) = *self.by_amount.first()?;
         if smallest < self.credit {
             // Requests for nothing must use up the credit too (invariant 1).
@@ -72,10 +84,18 @@ impl<T> FairQueue<T> {
         Some((amount, value))
     }
 
+    /// Records that a client has given up while others still wait.
+    pub(super) fn note_overload(&mut self) {
+        if !self.waiting.is_empty() {
+            self.is_newest_next.get_or_insert(true);
+        }
+    }
+
     /// Removes a request. Returns `None` if it no longer waits.
     pub(super) fn remove(&mut self, ticket: Ticket) -> Option<(usize, T)> {
         let Waiting { client, connection, amount, value } = self.waiting.remove(&ticket)?;
         self.by_amount.remove(&(amount, ticket));
+        self.is_newest_next.take_if(|_| self.waiting.is_empty());
         let connections = self.turns.join(client.clone());
         let tickets = connections.join(connection);
         tickets.remove(&ticket);
@@ -137,5 +157,28 @@ impl<K: Clone + Eq + Hash, V: Default> Rotation<K, V> {
 
     fn is_empty(&self) -> bool {
         self.members.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn during_an_overload_every_other_request_is_the_newest() {
+        let mut queue = FairQueue::default();
+        let fill = |queue: &mut FairQueue<u64>| {
+            for number in 1..=5 {
+                queue.push(ClientId::Named("ada".into()), number, 1, number);
+            }
+        };
+        let drain = |queue: &mut FairQueue<u64>| -> Vec<u64> {
+            std::iter::from_fn(|| queue.pop()).map(|(_, number)| number).collect()
+        };
+        fill(&mut queue);
+        queue.note_overload();
+        assert_eq!(drain(&mut queue), [5, 1, 4, 2, 3]);
+        fill(&mut queue);
+        assert_eq!(drain(&mut queue), [1, 2, 3, 4, 5]);
     }
 }
