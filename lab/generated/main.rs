@@ -7,7 +7,7 @@ use std::path::Path;
 
 const CRATE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/etcd-proto");
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 8] = [
     "kv.proto",
     "auth.proto",
     "rpc.proto",
@@ -15,6 +15,7 @@ const FILES: [&str; 7] = [
     "election.proto",
     "health.proto",
     "standby.proto",
+    "quota.proto",
 ];
 
 const PACKAGES: [&str; 7] =

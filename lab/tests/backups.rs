@@ -157,6 +157,9 @@ fn continuous_backups_outlast_their_leader_and_undo_a_write_only_once() {
         let mut cluster = start(continuous(Plan::joining(3)).flag("restore-from", DIRECTORY)).await;
         settled(&cluster, 3).await;
         put_and_back_up(&cluster, 0, "first").await;
+        // The quota is only in an incremental backup.
+        assert!(jangada(&cluster, &["quota", "set", "ke", "--keys=1"]).status.success());
+        put_and_back_up(&cluster, 0, "second").await;
         let leader = cluster.leader().await;
         cluster.kill(leader).await;
         let survivor = (leader + 1) % 3;
@@ -172,6 +175,12 @@ fn continuous_backups_outlast_their_leader_and_undo_a_write_only_once() {
             let value = until(async || cluster.client(0).get_key(key).await.ok()).await;
             assert_eq!(value.is_some(), exists, "{key}");
         }
+        let refused = jangada(&cluster, &["put", "key", "1"]);
+        assert!(String::from_utf8_lossy(&refused.stderr).contains(r#"prefix "ke" is exceeded"#));
+        assert_eq!(
+            jangada(&cluster, &["quota", "list", "-o", "simple"]).stdout,
+            b"ke 53 0 none 1 1\n"
+        );
         assert!(put_and_back_up(&cluster, 0, "later").await > last);
 
         lose_all_disks(&mut cluster).await;

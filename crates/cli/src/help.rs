@@ -23,7 +23,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Back up, recover and migrate",
         &["snapshot", "undelete", "recover", "migrate", "make-mirror"],
     ),
-    ("Control access", &["cert", "auth", "user", "role"]),
+    ("Control access", &["cert", "auth", "user", "role", "quota"]),
     ("Diagnose problems", &["check", "log", "support"]),
     ("Simulate and benchmark (with the program jangada-lab)", &["sim", "play", "bench"]),
     ("Other commands", &["completion", "version"]),

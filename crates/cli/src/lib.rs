@@ -142,6 +142,7 @@ fn run_command(
         Command::Member(member) => commands::member::run(client, member),
         Command::MoveLeader(to) => commands::leader::run(client, to),
         Command::Alarm(alarm) => commands::alarm::run(client, alarm),
+        Command::Quota(quota) => commands::quota::run(client, quota),
         Command::Auth(auth) => commands::auth::run(client, auth),
         Command::User(user) => commands::user::run(client, user),
         Command::Role(role) => commands::role::run(client, role),

@@ -264,8 +264,8 @@ pub mod standby_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Carries out a step, if the cluster is a standby, and returns the state afterwards. Needs the
-        /// role root. Every step may be repeated.
+        /// Carries out a step, if the cluster is a standby, and returns the state afterwards. Needs
+        /// the role root. Every step may be repeated.
         pub async fn step(
             &mut self,
             request: impl tonic::IntoRequest<super::StepRequest>,
@@ -282,6 +282,218 @@ pub mod standby_client {
             let path = http::uri::PathAndQuery::from_static("/jangadapb.Standby/Step");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("jangadapb.Standby", "Step"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// The limits of a prefix. 0 means no limit.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuotaLimits {
+    /// The most bytes, including the history.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// The most keys that exist.
+    #[prost(uint64, tag = "2")]
+    pub keys: u64,
+}
+/// Asks for a quota.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetQuotaRequest {
+    /// The bytes with which its keys begin.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Its limits.
+    #[prost(message, optional, tag = "2")]
+    pub limits: ::core::option::Option<QuotaLimits>,
+}
+/// The quota is in force.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetQuotaResponse {}
+/// Asks to remove a quota.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteQuotaRequest {
+    /// The quota's prefix.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+}
+/// The quota is removed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteQuotaResponse {}
+/// Asks for all quotas.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListQuotasRequest {}
+/// All quotas.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListQuotasResponse {
+    /// Ordered by prefix.
+    #[prost(message, repeated, tag = "1")]
+    pub quotas: ::prost::alloc::vec::Vec<PrefixQuota>,
+}
+/// A prefix with its limits and its usage.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrefixQuota {
+    /// The bytes with which its keys begin.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Its limits.
+    #[prost(message, optional, tag = "2")]
+    pub limits: ::core::option::Option<QuotaLimits>,
+    /// The bytes that count towards the limit.
+    #[prost(uint64, tag = "3")]
+    pub used_bytes: u64,
+    /// The part of those that a compaction can free.
+    #[prost(uint64, tag = "4")]
+    pub history_bytes: u64,
+    /// The number of keys that exist.
+    #[prost(uint64, tag = "5")]
+    pub used_keys: u64,
+}
+/// Generated client implementations.
+pub mod quota_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Limits what the keys with a prefix may take of the store. All methods need the role root.
+    #[derive(Debug, Clone)]
+    pub struct QuotaClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> QuotaClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> QuotaClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            QuotaClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Creates a prefix's quota, or replaces both of its limits.
+        pub async fn set(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetQuotaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetQuotaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/jangadapb.Quota/Set");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("jangadapb.Quota", "Set"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes a prefix's quota.
+        pub async fn delete(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteQuotaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteQuotaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/jangadapb.Quota/Delete");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("jangadapb.Quota", "Delete"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reads all quotas, linearizably.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListQuotasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListQuotasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/jangadapb.Quota/List");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("jangadapb.Quota", "List"));
             self.inner.unary(req, path, codec).await
         }
     }

@@ -35,7 +35,7 @@ pub mod v3lockpb;
 #[allow(clippy::all)]
 pub mod v3electionpb;
 
-/// Jangada's own service for standby clusters.
+/// Jangada's own services, for standby clusters and for quotas.
 #[rustfmt::skip]
 #[allow(clippy::all)]
 pub mod jangadapb;

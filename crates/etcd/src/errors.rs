@@ -170,6 +170,15 @@ pub enum ApiError {
     AuditLogFull,
     /// The cluster is a standby.
     Standby,
+    /// The write would exceed the quota of a prefix. Puts and transactions get a text that names
+    /// the prefix instead.
+    PrefixFull,
+    /// The prefix has no quota.
+    QuotaNotFound,
+    /// The prefix of a quota is empty or too long.
+    QuotaPrefixInvalid,
+    /// The most quotas exist already.
+    TooManyQuotas,
     /// The client cancelled the request.
     Canceled,
     /// The client's deadline has passed.
@@ -179,7 +188,7 @@ pub enum ApiError {
 type Row = (ApiError, Code, &'static str);
 
 /// The code and text of each error, as of etcd 3.6.
-const TABLE: [Row; 69] = {
+const TABLE: [Row; 73] = {
     use ApiError as E;
     use Code as C;
     [
@@ -338,6 +347,14 @@ const TABLE: [Row; 69] = {
             C::Unavailable,
             "jangada: cluster is a standby until 'jangada migrate --finish'",
         ),
+        (E::PrefixFull, C::ResourceExhausted, "jangada: the quota of the key's prefix is exceeded"),
+        (E::QuotaNotFound, C::NotFound, "jangada: the prefix has no quota"),
+        (
+            E::QuotaPrefixInvalid,
+            C::InvalidArgument,
+            "jangada: the prefix of a quota must have from 1 to 256 bytes",
+        ),
+        (E::TooManyQuotas, C::FailedPrecondition, "jangada: a cluster can have only 4096 quotas"),
         (E::Canceled, C::Cancelled, "etcdserver: request canceled"),
         (E::DeadlineExceeded, C::DeadlineExceeded, "etcdserver: context deadline exceeded"),
     ]
@@ -441,6 +458,10 @@ impl From<KvError> for ApiError {
             KvError::InvalidAuthManagement => ApiError::InvalidAuthManagement,
             KvError::AuthOldRevision => ApiError::AuthOldRevision,
             KvError::Standby => ApiError::Standby,
+            KvError::PrefixFull(_) => ApiError::PrefixFull,
+            KvError::QuotaNotFound => ApiError::QuotaNotFound,
+            KvError::QuotaPrefixInvalid => ApiError::QuotaPrefixInvalid,
+            KvError::TooManyQuotas => ApiError::TooManyQuotas,
         }
     }
 }

@@ -13,6 +13,7 @@ const AUTH: &str = "etcdserverpb.Auth";
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 const STANDBY: &str = "jangadapb.Standby";
+const QUOTA: &str = "jangadapb.Quota";
 const HEALTH: &str = "grpc.health.v1.Health";
 
 /// Passes the table to the macro `$expand`. It is expanded twice: below into [`Method`] and
@@ -193,6 +194,13 @@ macro_rules! method_table {
 
             StandbyStep: Unary(standby::step),
                 row(STANDBY, "Step", Needs::Root);
+
+            QuotaSet: Unary(quota::set),
+                row(QUOTA, "Set", Needs::Root);
+            QuotaDelete: Unary(quota::delete),
+                row(QUOTA, "Delete", Needs::Root);
+            QuotaList: Unary(quota::list),
+                row(QUOTA, "List", Needs::Root).read_index(ReadIndex::Always);
 
             HealthCheck: Unary(health::check),
                 row(HEALTH, "Check", Needs::Nothing)

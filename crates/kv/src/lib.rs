@@ -54,6 +54,10 @@ pub use data::command::{
 };
 pub use data::deferred::DeferredResponse;
 pub use data::lease::{LEASE_BYTES, LEASE_TTL_MAX, Lease, LeaseCommand, LeaseResponse, LeaseUid};
+pub use data::prefix_quota::{
+    PrefixQuota, QUOTA_PREFIX_BYTES_MAX, QUOTAS_MAX, QuotaCommand, QuotaLimits,
+    VERSION_OVERHEAD_BYTES,
+};
 pub use data::quota::{LOW_WATERMARK_MS, LOW_WATERMARK_PERCENT, Quota};
 pub use data::reply::{ApplyResult, CommandResponse, Reply};
 pub use data::row::{Revision, RowView};

@@ -153,7 +153,7 @@ impl Application for LocalStore {
             )
             .sample(&[], store.engine_lag_bytes());
         exposition
-            .family("jangada_index_bytes", Kind::Gauge, "Memory of the index of keys and leases.")
+            .family("jangada_index_bytes", Kind::Gauge, "Memory of keys, leases, users and roles.")
             .sample(&[], store.index_bytes());
         exposition
             .family(

@@ -40,6 +40,7 @@ pub fn of_command(command: &Command) -> String {
         // Each change of users and roles has its own log line.
         Command::Auth(_) => text.push_str("auth"),
         Command::Lineage { .. } => text.push_str("backup_lineage"),
+        Command::Quota(_) => text.push_str("quota"),
         Command::Standby(_) => text.push_str("standby"),
         Command::Reserved(command) | Command::Authenticated(_, command) => {
             return of_command(command);

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use jangada_kv::{
-    COMMAND_VERSION, Command, CommandResponse, Compare, CompareResult, CompareTarget,
-    DeleteRangeRequest, KeyValue, KvError, PutRequest, RangeRequest, ReadHandle, Reply, RequestOp,
-    ResponseOp, TxnRequest, TxnResponse,
+    Command, CommandResponse, Compare, CompareResult, CompareTarget, DeleteRangeRequest,
+    FIRST_COMMAND_VERSION, KeyValue, KvError, PutRequest, QuotaCommand, QuotaLimits, RangeRequest,
+    ReadHandle, Reply, RequestOp, ResponseOp, TxnRequest, TxnResponse,
 };
 use jangada_raft::NodeId;
 use jangada_sim::clients::Clients;
@@ -31,6 +31,9 @@ const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
 /// A compaction keeps at least this many revisions.
 const KEPT_REVISIONS: i64 = 20;
+
+/// One in this many compactions gives way to a change of quotas.
+const QUOTA_INTERVAL: i64 = 4;
 
 /// The methods that check the history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -129,6 +132,17 @@ impl std::fmt::Debug for StoreClients {
 
 fn key(number: u64) -> Bytes {
     format!("key-{number:02}").into()
+}
+
+/// Sets or deletes one of three nested quotas. No write reaches their limits, but their usage is
+/// part of the running hash, so members must count alike through compactions, crashes and snapshots.
+fn toggled_quota(reader: &ReadHandle, revision: i64) -> Command {
+    let prefix = Bytes::from(["key-", "key-0", "key-03"][revision as usize % 3]);
+    let exists = reader.read().quotas().iter().any(|quota| quota.prefix == prefix);
+    Command::Quota(match exists {
+        true => QuotaCommand::Delete(prefix),
+        false => QuotaCommand::Set(prefix, QuotaLimits { bytes: u64::MAX, keys: u64::MAX }),
+    })
 }
 
 fn range_of_all() -> RangeRequest {
@@ -385,7 +399,7 @@ impl StoreClients {
     ) {
         let Action::Write { guards, puts, deletes } = &action else { return };
         let payload = encode(&command(guards, puts, deletes));
-        let Some(proposal_id) = world.propose(member, &payload, COMMAND_VERSION) else {
+        let Some(proposal_id) = world.propose(member, &payload, FIRST_COMMAND_VERSION) else {
             return self.pause(world, place, BACK_OFF_US);
         };
         let id = self.invoked(self.numbers[place as usize], world.now_us(), action);
@@ -426,7 +440,8 @@ impl StoreClients {
         self.pending.reads(member, batch, SentRequest::Read { place, id, keys });
     }
 
-    /// Requests a compaction, after recording the revisions that it removes.
+    /// Requests a compaction, after recording the revisions that it removes. Now and then it
+    /// changes a quota instead.
     fn compact(&mut self, world: &mut World<StoreApplication>, place: u64, member: NodeId) {
         let Some(machine) = world.machine(member) else {
             return self.pause(world, place, BACK_OFF_US);
@@ -439,8 +454,11 @@ impl StoreClients {
         if self.observe(&reader, revision).is_err() {
             return self.think(world, place);
         }
-        let payload = encode(&Command::Compact { revision, physical: false });
-        match world.propose(member, &payload, COMMAND_VERSION) {
+        let command = match revision % QUOTA_INTERVAL {
+            0 => toggled_quota(&reader, revision),
+            _ => Command::Compact { revision, physical: false },
+        };
+        match world.propose(member, &encode(&command), command.version()) {
             Some(proposal_id) => {
                 self.pending.proposed(proposal_id, SentRequest::Compaction { place })
             }

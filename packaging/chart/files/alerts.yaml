@@ -57,6 +57,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota."
           description: The view Usage of the web UI shows what fills it.
+      - alert: JangadaPrefixNearlyFull
+        expr: >-
+          max by (namespace, job, prefix) (
+          jangada_quota_used_bytes{job="jangada"} / (jangada_quota_limit_bytes{job="jangada"} > 0) > 0.8
+          or jangada_quota_used_keys{job="jangada"} / (jangada_quota_limit_keys{job="jangada"} > 0) > 0.8)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.prefix }} uses {{ $value | humanizePercentage }} of its quota."
+          description: Delete keys and compact, or raise the limit with `jangada quota set`.
       - alert: JangadaIndexNearLimit
         expr: >-
           jangada_index_bytes{job="jangada"} / (jangada_index_limit_bytes{job="jangada"} > 0) > 0.8

@@ -11,6 +11,7 @@ mod maintenance;
 mod members;
 mod migrate;
 mod mirror;
+mod quotas;
 mod recovery;
 mod support;
 mod tls;
@@ -45,6 +46,7 @@ pub(crate) use members::{
 };
 pub(crate) use migrate::{MIGRATE_AFTER_HELP, Migrate};
 pub(crate) use mirror::{MIRROR_AFTER_HELP, MakeMirror};
+pub(crate) use quotas::{Quota, QuotaCommand};
 pub(crate) use recovery::{RECOVER_AFTER_HELP, Recover, UNDELETE_AFTER_HELP, Undelete};
 pub(crate) use support::Support;
 pub(crate) use tls::Tls;
@@ -407,6 +409,8 @@ Example:
     MoveLeader(MemberRef),
     /// List or disarm alarms, such as NOSPACE.
     Alarm(Alarm),
+    /// Limit the bytes and keys below a prefix.
+    Quota(Quota),
     /// Enable or disable authentication.
     Auth(Auth),
     /// Manage users.
@@ -819,6 +823,9 @@ mod tests {
             "member remove",
             "move-leader",
             "alarm",
+            "quota set a/",
+            "quota set a/ --bytes 0",
+            "quota set a/ --keys 0",
             "lease",
             "lease grant",
             "lease revoke xyz",

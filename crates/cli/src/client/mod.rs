@@ -8,6 +8,7 @@ pub(crate) mod access;
 mod call;
 mod http_get;
 pub(crate) mod leader;
+pub(crate) mod pages;
 
 use std::collections::VecDeque;
 use std::io;
@@ -113,6 +114,11 @@ impl Client {
             timeout: options.timeout,
             deadline: Instant::now() + options.timeout,
         }
+    }
+
+    /// Starts the time limit again, for the next request of a long command.
+    pub(crate) fn renew_deadline(&mut self) {
+        self.deadline = Instant::now() + self.timeout;
     }
 
     pub(crate) fn endpoints(&self) -> &[String] {

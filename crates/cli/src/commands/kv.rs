@@ -1,7 +1,7 @@
 //! `put`, `get`, `del` and `compact`.
 
 use std::ffi::OsStr;
-use std::io::{self, Read, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use jangada_etcd::proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
 use crate::arguments::{self, Compact, Consistency, Del, Format, Get, Order, Put, SortBy};
+use crate::client::pages::Pages;
 use crate::client::{Channel, Client};
 use crate::failure::Failure;
 use crate::output::{self, KEY_HEADING};
@@ -46,24 +47,53 @@ pub(crate) fn put(options: &arguments::Client, put: &Put) -> Result<(), Failure>
 }
 
 pub(crate) fn get(options: &arguments::Client, get: &Get) -> Result<(), Failure> {
-    let request = range_request(get)?;
-    let client = Client::new(options);
-    let response =
-        Client::block_on(client.read(async |channel| {
+    let mut pages = Pages::of(range_request(get)?);
+    let mut client = Client::new(options);
+    let mut out = BufWriter::new(output::stdout());
+    // A table needs the widths of all its rows.
+    let mut rows = Vec::new();
+    let mut is_first = true;
+    while let Some(request) = pages.next_request() {
+        client.renew_deadline();
+        let mut page = Client::block_on(client.read(async |channel| {
             Ok(kv_client(channel).range(request.clone()).await?.into_inner())
         }))?;
-    match options.output.unwrap_or(Format::Simple) {
-        Format::Simple => print_range(&mut output::stdout(), get, &response)?,
-        Format::Json => output::print_json(&range_json(&response))?,
-        Format::Table if get.count_only => {
-            output::print_table(&["count"], &[vec![response.count.to_string()]])?;
+        pages.advance(&mut page);
+        match options.output.unwrap_or(Format::Simple) {
+            Format::Simple => print_range(&mut out, get, &page)?,
+            Format::Json => print_json_page(&mut out, &page, is_first, &pages)?,
+            Format::Table if get.count_only => rows.push(vec![page.count.to_string()]),
+            Format::Table => rows.extend(page.kvs.iter().map(output::key_row)),
         }
-        Format::Table => {
-            let rows: Vec<_> = response.kvs.iter().map(output::key_row).collect();
-            output::print_table(KEY_HEADING, &rows)?;
-        }
+        out.flush()?;
+        is_first = false;
+    }
+    if options.output == Some(Format::Table) {
+        output::print_table(if get.count_only { &["count"] } else { KEY_HEADING }, &rows)?;
     }
     Ok(())
+}
+
+/// Prints a page's part of what [`range_json`] returns for the whole response.
+fn print_json_page(
+    out: &mut impl Write,
+    page: &RangeResponse,
+    is_first: bool,
+    pages: &Pages,
+) -> io::Result<()> {
+    if is_first {
+        let header = output::header_json(page.header);
+        write!(out, r#"{{"count":{},"header":{header},"kvs":["#, page.count)?;
+    }
+    for (place, kv) in page.kvs.iter().enumerate() {
+        out.write_all(if is_first && place == 0 { b"" } else { b"," })?;
+        serde_json::to_writer(&mut *out, &output::key_value_json(kv))?;
+    }
+    match (pages.is_done(), page.more) {
+        (false, _) => Ok(()),
+        (true, false) => writeln!(out, "]}}"),
+        (true, true) => writeln!(out, r#"],"more":true}}"#),
+    }
 }
 
 pub(crate) fn delete(options: &arguments::Client, delete: &Del) -> Result<(), Failure> {

@@ -17,6 +17,7 @@ pub(crate) mod log;
 pub(crate) mod member;
 pub(crate) mod migrate;
 pub(crate) mod mirror;
+pub(crate) mod quota;
 pub(crate) mod recover;
 pub(crate) mod role;
 pub(crate) mod snapshot;

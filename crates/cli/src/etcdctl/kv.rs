@@ -13,10 +13,11 @@ use pb::range_request::{SortOrder, SortTarget};
 use tonic::Request;
 
 use super::exit::{BAD_FEATURE, Exit};
-use super::print::{Format, Report};
+use super::print::{Format, JsonPages, Report};
 use super::session::Session;
 use super::syntax::{Command, Flag, Kind, Line};
 use crate::client::Client;
+use crate::client::pages::Pages;
 use crate::commands::kv::{VALUE_BYTES_MAX, bytes_of, range};
 use crate::go;
 use crate::output;
@@ -112,21 +113,41 @@ pub(super) fn put_request(line: &Line, input: impl Read) -> Result<pb::PutReques
 fn get(line: &Line) -> Result<(), Exit> {
     let request = range_request(line)?;
     let session = Session::open(line)?;
-    let response = if line.is_on("stream") {
-        Client::block_on(range_stream(&session, request))?
-    } else {
-        session.call(Method::Range, request)?
+    let (format, is_value_only) = (session.printer.format, line.is_on("print-value-only"));
+    // As in etcdctl, flags that do not suit the format are reported after the request.
+    let check_flags = || {
+        if line.is_on("count-only") && format != Format::Fields {
+            return Err(Exit::bad_arguments("--count-only is only for `--write-out=fields`"));
+        }
+        if is_value_only && format != Format::Simple {
+            return Err(Exit::bad_arguments("print-value-only is only for `--write-out=simple`"));
+        }
+        Ok(())
     };
-    if line.is_on("count-only") && session.printer.format != Format::Fields {
-        return Err(Exit::bad_arguments("--count-only is only for `--write-out=fields`"));
+    let print = |response: &pb::RangeResponse| match is_value_only {
+        true => session.print(&Report::Values(response)),
+        false => session.print(&Report::Get(response)),
+    };
+
+    if line.is_on("stream") || !matches!(format, Format::Simple | Format::Json) {
+        let response = match line.is_on("stream") {
+            true => Client::block_on(range_stream(&session, request))?,
+            false => session.call(Method::Range, request)?,
+        };
+        return check_flags().and_then(|()| print(&response));
     }
-    if !line.is_on("print-value-only") {
-        return session.print(&Report::Get(&response));
+
+    let (mut pages, mut json) = (Pages::of(request), JsonPages::default());
+    while let Some(request) = pages.next_request() {
+        let mut page = session.call(Method::Range, request)?;
+        check_flags()?;
+        pages.advance(&mut page);
+        match format {
+            Format::Json => json.print(&page, &pages)?,
+            _ => print(&page)?,
+        }
     }
-    if session.printer.format != Format::Simple {
-        return Err(Exit::bad_arguments("print-value-only is only for `--write-out=simple`"));
-    }
-    session.print(&Report::Values(&response))
+    Ok(())
 }
 
 /// Merges the messages of a stream into one response, as protobuf merges messages.

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use jangada_kv::{Command, Options, PutRequest, WriteHandle};
+use jangada_listen::{Limits, Resource};
+use jangada_store::Store;
 use prost::Message;
 
 use super::raw::{
@@ -12,7 +14,7 @@ use super::raw::{
 use super::support::{Fake, Server};
 use super::watch_support::{Watching, on};
 use crate::Settings;
-use crate::proto::etcdserverpb::RangeRequest;
+use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 const MAX_CONCURRENT_STREAMS: u16 = 3;
 
@@ -119,6 +121,53 @@ async fn a_list_from_the_disk_ends_if_its_client_stops_reading_for_minutes() {
         let end = raw.until(|frame| frame.kind == HEADERS).await.expect("it has trailers");
         assert_eq!(end.fields.iter().any(|field| field.contains("slowly")), is_ended, "{end:?}");
     }
+}
+
+#[tokio::test]
+async fn a_list_of_short_values_needs_no_more_memory_for_being_long() {
+    const KEYS: usize = 40_000;
+    let limits = Limits { memory_bytes: 8 << 20, ..Limits::least() };
+    let mut limiter = None;
+    let server = Server::of(Settings { limits, ..Settings::default() }, |service| {
+        limiter = Some(service.client_limiter().clone());
+        service
+    })
+    .await;
+    let put = |at: usize, value: &'static str| {
+        let (key, value) = (format!("key {at:0400}").into(), value.into());
+        server.fake.apply(&Command::Put(PutRequest { key, value, ..PutRequest::default() }));
+    };
+    (0..KEYS).for_each(|at| put(at, "old"));
+    let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let mut raw = Raw::open(&server.address.to_string()).await;
+    let request = message(all.encoded_len() as u32, &all.encode_to_vec());
+    raw.call(1, "/etcdserverpb.KV/Range", &request).await;
+    let mut received = raw.until(|frame| frame.kind == DATA).await.expect("it begins").payload;
+    let usage = limiter.expect("it was set").usage();
+    let held = usage.iter().find(|usage| usage.resource == Resource::Responses).unwrap().used;
+    assert!(held < 8 << 20, "{held} bytes for a list of 17 MB");
+
+    // The rest is read only now, and still at the list's revision.
+    put(KEYS - 1, "new");
+    let revision = server.fake.store().read().revision();
+    server.fake.apply(&Command::Compact { revision, physical: false });
+    for stream in [0, 1] {
+        raw.send(&frame(WINDOW_UPDATE, 0, stream, &(1_u32 << 30).to_be_bytes())).await;
+    }
+    loop {
+        let frame = raw.until(|frame| [DATA, HEADERS].contains(&frame.kind)).await.unwrap();
+        if frame.kind == HEADERS {
+            assert!(frame.has_field("grpc-status=0"), "{frame:?}");
+            break;
+        }
+        received.extend(frame.payload);
+    }
+    assert_eq!(received[1..5], (received.len() as u32 - 5).to_be_bytes());
+    let list = RangeResponse::decode(&received[5..]).expect("it is one message");
+    assert_eq!((list.kvs.len(), list.count), (KEYS, KEYS as i64));
+    assert!(
+        list.kvs.is_sorted_by(|a, b| a.key < b.key) && list.kvs.iter().all(|kv| kv.value == "old")
+    );
 }
 
 #[tokio::test]

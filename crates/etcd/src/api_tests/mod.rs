@@ -17,6 +17,7 @@ mod locks;
 mod maintenance;
 mod membership;
 mod metrics;
+mod quotas;
 mod range_stream;
 #[path = "../../../../tests/support/raw.rs"]
 #[allow(dead_code, reason = "every test uses another part of this")]

@@ -3,7 +3,9 @@
 //! Invariant: no action has a field for a value, a password, its hash or a token.
 
 use jangada_kv::auth::{AuthCommand, PermissionKind};
-use jangada_kv::{AlarmAction, AlarmKind, Command, LeaseCommand, PutRequest, StandbyCommand};
+use jangada_kv::{
+    AlarmAction, AlarmKind, Command, LeaseCommand, PutRequest, QuotaCommand, StandbyCommand,
+};
 use jangada_ops::audit::Text;
 use jangada_ops::membership::{Change, NewRole};
 use serde::{Serialize, Serializer};
@@ -74,6 +76,14 @@ pub(crate) enum Action {
         #[serde(flatten)]
         keys: Keys,
     },
+    QuotaSet {
+        prefix: Text,
+        bytes: u64,
+        keys: u64,
+    },
+    QuotaDelete {
+        prefix: Text,
+    },
     MemberAdd {
         member_id: Id,
         peer_urls: Text,
@@ -137,6 +147,14 @@ impl Action {
                 }
             }
             Command::Auth(command) => Action::of_auth(command),
+            Command::Quota(QuotaCommand::Set(prefix, limits)) => Action::QuotaSet {
+                prefix: Text::of(prefix),
+                bytes: limits.bytes,
+                keys: limits.keys,
+            },
+            Command::Quota(QuotaCommand::Delete(prefix)) => {
+                Action::QuotaDelete { prefix: Text::of(prefix) }
+            }
             Command::Standby(StandbyCommand::Replay { first, revisions }) => {
                 Action::StandbyReplay { first_revision: *first, revisions: revisions.len() }
             }

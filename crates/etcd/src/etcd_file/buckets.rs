@@ -1,12 +1,13 @@
 //! The content of etcd's buckets, in the file's order.
 
-use jangada_kv::{Alarm, AlarmKind, EngineError, Lease};
+use jangada_kv::{Alarm, AlarmKind, EngineError, Lease, PrefixQuota};
 use jangada_ops::membership::Member;
 use prost::Message;
 use serde_json::{Value, json};
 
 use super::{Exported, auth};
 use crate::proto::etcdserverpb as pb;
+use crate::proto::jangadapb::QuotaLimits;
 
 /// The bucket with all versions of all keys, by revision.
 pub const KEY: &[u8] = b"key";
@@ -20,6 +21,8 @@ pub const AUTH: &[u8] = b"auth";
 pub const ROLES: &[u8] = b"authRoles";
 /// The bucket of users.
 pub const USERS: &[u8] = b"authUsers";
+/// The bucket of quotas, by prefix. It exists only if there are any, and etcd ignores it.
+pub const QUOTAS: &[u8] = b"jangadaQuotas";
 
 /// The key in [`META`] for the revision of the last requested compaction.
 pub const SCHEDULED: &[u8] = b"scheduledCompactRev";
@@ -99,6 +102,10 @@ pub(crate) fn fill<E: From<EngineError>>(
         entries.iter().try_for_each(|(key, value)| out.put(key, value))?;
     }
     out.bucket(b"cluster")?;
+    if !state.quotas().is_empty() {
+        out.bucket(QUOTAS)?;
+        quotas(state.quotas()).iter().try_for_each(|(prefix, limits)| out.put(prefix, limits))?;
+    }
     out.bucket(KEY)?;
     let mut last = 0;
     let mut put = |row_key: &[u8], message: &[u8]| {
@@ -206,6 +213,15 @@ pub(super) fn leases(leases: &[Lease]) -> Vec<([u8; 8], Vec<u8>)> {
     let mut entries: Vec<_> = leases.iter().map(entry).collect();
     entries.sort_unstable();
     entries
+}
+
+/// The entries of the bucket [`QUOTAS`]. They lack the usage, which a restore counts again.
+pub(super) fn quotas(quotas: &[PrefixQuota]) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let entry = |quota: &PrefixQuota| {
+        let limits = QuotaLimits { bytes: quota.limits.bytes, keys: quota.limits.keys };
+        (quota.prefix.to_vec(), limits.encode_to_vec())
+    };
+    quotas.iter().map(entry).collect()
 }
 
 fn name_of(id: u64) -> Vec<u8> {

@@ -2,8 +2,8 @@
 //! `docs/internals/snapshot-file.md` has the format.
 //!
 //! Such a backup holds effects, and no commands: the new rows, and the changed entries of the
-//! buckets for leases and users. If a compaction has overtaken the earlier state, some deletions
-//! may be gone from the history. The backup then lists the older rows that remain.
+//! buckets for leases, users and quotas. If a compaction has overtaken the earlier state, some
+//! deletions may be gone from the history. The backup then lists the older rows that remain.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
@@ -14,7 +14,7 @@ use jangada_store::Exported;
 use ring::digest::{Context, SHA256};
 
 use super::auth;
-use super::buckets::{self, AUTH, LEASE, ROLES, USERS, revision_of};
+use super::buckets::{self, AUTH, LEASE, QUOTAS, ROLES, USERS, revision_of};
 
 /// The first bytes of an incremental backup, of which the last is the version of its format.
 pub(super) const MAGIC: [u8; 8] = *b"JGINCRE\x01";
@@ -31,7 +31,7 @@ pub(super) mod tag {
 }
 
 /// The buckets whose entries an incremental backup has besides the rows.
-pub(super) const BUCKETS: [&[u8]; 4] = [AUTH, ROLES, USERS, LEASE];
+pub(super) const BUCKETS: [&[u8]; 5] = [AUTH, ROLES, USERS, LEASE, QUOTAS];
 
 /// How much is written between two looks at the disk.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -94,8 +94,13 @@ impl State for StoreState {
             let state = &self.exported().state;
             let (users, leases) = (state.auth(), state.leases());
             let leases = buckets::leases(leases).into_iter().map(|(id, row)| (id.to_vec(), row));
-            let all =
-                [auth::settings(users), auth::roles(users), auth::users(users), leases.collect()];
+            let all = [
+                auth::settings(users),
+                auth::roles(users),
+                auth::users(users),
+                leases.collect(),
+                buckets::quotas(state.quotas()),
+            ];
             let numbered = all.into_iter().zip(0..).flat_map(|(entries, bucket)| {
                 entries.into_iter().map(move |(key, value)| (entry_key(bucket, &key), value))
             });

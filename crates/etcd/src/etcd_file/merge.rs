@@ -21,6 +21,9 @@ use crate::bolt::{self, Content, Item, Reader, Source};
 /// The number of the leases among the [`BUCKETS`].
 const LEASES: usize = 3;
 
+/// The number of the quotas among the [`BUCKETS`].
+const QUOTAS: usize = 4;
+
 /// The TTL of a lease that began and ended within one incremental backup, in seconds.
 const BRIEF_LEASE_TTL: i64 = 10;
 
@@ -294,15 +297,20 @@ impl Merged {
         let rows: BTreeMap<_, _> =
             self.rows.into_values().map(|it| (it.revision, it.place)).collect();
         let fill = |content: &mut Content<'_, io::Error>| {
-            for (number, name) in BUCKETS.into_iter().enumerate() {
-                if number == LEASES {
-                    write_rows(full, &rows, content)?;
-                }
-                content.bucket(name)?;
-                let mut own =
-                    self.entries.range(entry_key(number, &[])..entry_key(number + 1, &[]));
-                own.try_for_each(|(key, value)| content.put(&key[1..], value))?;
+            let entries_of =
+                |number| self.entries.range(entry_key(number, &[])..entry_key(number + 1, &[]));
+            let copy = |number: usize, content: &mut Content<'_, io::Error>| {
+                content.bucket(BUCKETS[number])?;
+                entries_of(number).try_for_each(|(key, value)| content.put(&key[1..], value))
+            };
+
+            // The buckets must come in the order of their names.
+            (0..LEASES).try_for_each(|number| copy(number, content))?;
+            if entries_of(QUOTAS).next().is_some() {
+                copy(QUOTAS, content)?;
             }
+            write_rows(full, &rows, content)?;
+            copy(LEASES, content)?;
             content.bucket(META)?;
             meta.iter().try_for_each(|(key, value)| content.put(key, value))
         };

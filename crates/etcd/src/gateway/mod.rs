@@ -92,6 +92,9 @@ async fn answer_post<B: MemberApi>(
     let share = context.share.clone();
     let kind = described.input();
     let mut messages = JsonMessages::new(body, kind, limit, on_invalid, translator.clone(), share);
+    if method == Method::Txn {
+        messages.expect_transaction(context.settings.max_txn_ops);
+    }
     let remote = sender.remote.as_ref().map(|remote| &remote.0);
     let credentials = Credentials::of_metadata(&sender.metadata).from(remote);
     let flow = method.description().flow;

@@ -14,7 +14,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_but_three_kinds_has_a_path_and_every_path_one_method() {
+    fn every_method_of_etcds_gateway_has_a_path_and_every_path_one_method() {
         for row in METHODS {
             for path in row.json_paths {
                 assert_eq!(method_of(path), Some(row.method), "{path}");
@@ -22,9 +22,9 @@ mod tests {
         }
         let missing = METHODS.iter().filter(|row| row.json_paths.is_empty());
         let missing: Vec<_> = missing.map(|row| row.name).collect();
-        // etcd's gateway has no range streams or health checks either. `Step` is only for
-        // `jangada migrate`.
-        assert_eq!(missing, ["RangeStream", "Step", "Check", "Watch"]);
+        // etcd's gateway has no range streams or health checks either. The rest is only for
+        // `jangada migrate` and `jangada quota`.
+        assert_eq!(missing, ["RangeStream", "Step", "Set", "Delete", "List", "Check", "Watch"]);
     }
 
     #[test]

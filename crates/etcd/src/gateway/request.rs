@@ -5,6 +5,8 @@
 //! 2. A method with a single request gets exactly one, which is empty if the body is.
 //! 3. Nothing is converted before [`JsonMessages::begin`] returns, so that the sender can be
 //!    authenticated first.
+//! 4. A value with too many items is refused before it is converted. An item of three bytes, such
+//!    as `{},`, takes a hundred once it is parsed.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
@@ -15,6 +17,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
+use jangada_kv::TXN_OPS_FACTOR;
 use jangada_listen::{Grant, MESSAGE_TIMEOUT, Resource, SMALL_BYTES, Share};
 use prost_reflect::MessageDescriptor;
 use tokio::time::Sleep;
@@ -22,6 +25,7 @@ use tonic::Status;
 
 use super::translate::{Pending, Translator};
 use crate::context::ANONYMOUS_BYTES_MAX;
+use crate::errors::ApiError;
 use crate::grpc::body::BodyError;
 use crate::grpc::{framing, message_timed_out};
 use crate::http_common::HttpBody;
@@ -67,6 +71,9 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// 0.1 ms.
 const SCANNED_BYTES_MAX: usize = 64 << 10;
 
+/// The most items in the arrays of any request but a transaction. Valid ones have a few.
+const ITEMS_MAX: usize = 1024;
+
 /// The gRPC messages of a call, converted from consecutive JSON values.
 pub(super) struct JsonMessages {
     body: HttpBody,
@@ -74,6 +81,8 @@ pub(super) struct JsonMessages {
     kind: MessageDescriptor,
     /// The longest JSON value, in bytes.
     limit: usize,
+    /// The most items in all arrays of a value, and the error for more.
+    items_max: (usize, ApiError),
     /// Received bytes from the start of the current value.
     buffer: BytesMut,
     /// The state of the search for that value's end.
@@ -113,6 +122,7 @@ impl JsonMessages {
             body,
             kind,
             limit,
+            items_max: (ITEMS_MAX, ApiError::RequestTooLarge),
             buffer: BytesMut::new(),
             scanner: ValueScanner::default(),
             has_yielded: false,
@@ -135,6 +145,11 @@ impl JsonMessages {
         self.limit = limit;
     }
 
+    /// Admits the items of a transaction with `max_ops` operations on each level.
+    pub(super) fn expect_transaction(&mut self, max_ops: usize) {
+        self.items_max = (max_ops.saturating_mul(TXN_OPS_FACTOR), ApiError::TooManyOps);
+    }
+
     /// A handle that receives the error if a later request is invalid.
     pub(super) fn refusal(&self) -> Refusal {
         self.refusal.clone()
@@ -143,7 +158,7 @@ impl JsonMessages {
     /// Starts reading the first value. Returns whether it is small enough to convert for anyone.
     pub(super) async fn begin(&mut self) -> Result<bool, Status> {
         while self.value.is_none() && !self.is_over && self.buffer.len() <= ANONYMOUS_BYTES_MAX {
-            self.value = match self.next_value(More::May) {
+            self.value = match self.next_value(More::May)? {
                 Some(value) => Some(value),
                 None if self.more().await? => None,
                 None => self.last_value()?,
@@ -178,7 +193,7 @@ impl JsonMessages {
         while let Some(frame) = self.body.frame().await {
             self.take(frame)?;
             let bytes = std::mem::take(&mut self.buffer).len();
-            left = left.checked_sub(bytes).ok_or(crate::errors::ApiError::RequestTooLarge)?;
+            left = left.checked_sub(bytes).ok_or(ApiError::RequestTooLarge)?;
         }
         Ok(())
     }
@@ -214,7 +229,7 @@ impl JsonMessages {
             return Ok(self.value.take());
         }
         loop {
-            if let Some(value) = self.next_value(More::May) {
+            if let Some(value) = self.next_value(More::May)? {
                 return Ok(Some(value));
             }
             if !self.more().await? {
@@ -265,27 +280,32 @@ impl JsonMessages {
             self.buffer.extend_from_slice(&data);
         }
         if self.buffer.len() > self.limit {
-            return Err(crate::errors::ApiError::RequestTooLarge.into());
+            return Err(ApiError::RequestTooLarge.into());
         }
         Ok(())
     }
 
     /// Removes the first value from the buffer, if its end has been found.
-    fn next_value(&mut self, more: More) -> Option<Bytes> {
-        let end = self.scanner.find_end(&self.buffer, more)?;
+    fn next_value(&mut self, more: More) -> Result<Option<Bytes>, ApiError> {
+        let end = self.scanner.find_end(&self.buffer, more);
+        let (items_max, refusal) = self.items_max;
+        if self.scanner.items > items_max {
+            return Err(refusal);
+        }
+        let Some(end) = end else { return Ok(None) };
         self.scanner = ValueScanner::default();
         let value = self.buffer.split_to(end).freeze();
         if self.buffer.len() <= end {
             // The rest would keep the value's memory alive.
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
-        Some(value)
+        Ok(Some(value))
     }
 
     /// The rest of the buffer at the end of the body.
     fn last_value(&mut self) -> Result<Option<Bytes>, Status> {
         self.is_over = true;
-        match self.next_value(More::None) {
+        match self.next_value(More::None)? {
             None if self.buffer.iter().all(u8::is_ascii_whitespace) => Ok(None),
             None => {
                 Err(Status::invalid_argument("the request's JSON is cut short; send whole objects"))
@@ -312,7 +332,7 @@ impl JsonMessages {
             if self.ready.is_some() || self.is_over {
                 return Poll::Ready(Ok(()));
             }
-            let value = match self.next_value(More::May) {
+            let value = match self.next_value(More::May)? {
                 Some(value) => Some(value),
                 None if ready!(self.poll_more(context))? => None,
                 None => self.last_value()?,
@@ -363,6 +383,13 @@ struct ValueScanner {
     state: ScanState,
     /// The number of open brackets.
     depth: usize,
+    /// A bit for each of those that begins an array, the innermost lowest. The parser rejects a
+    /// deeper nesting than these can hold.
+    arrays: u128,
+    /// Whether the next token begins an item, unless it ends its array.
+    expects_item: bool,
+    /// The number of items in all arrays so far.
+    items: usize,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -394,19 +421,29 @@ impl ValueScanner {
         {
             self.scanned += 1;
             let is_space = byte.is_ascii_whitespace();
+            if !is_space && std::mem::take(&mut self.expects_item) {
+                self.items += usize::from(*byte != b']');
+            }
             self.state = match (self.state, byte) {
                 (ScanState::Before, _) if is_space => ScanState::Before,
                 (ScanState::Bare, _) if is_space => return Some(self.scanned),
                 (ScanState::Before | ScanState::Brackets, b'{' | b'[') => {
                     self.depth += 1;
+                    self.expects_item = *byte == b'[';
+                    self.arrays = self.arrays << 1 | u128::from(self.expects_item);
                     ScanState::Brackets
                 }
                 (ScanState::Before | ScanState::Bare, _) => ScanState::Bare,
                 (ScanState::Brackets, b'}' | b']') => {
                     self.depth -= 1;
+                    self.arrays >>= 1;
                     if self.depth == 0 {
                         return Some(self.scanned);
                     }
+                    ScanState::Brackets
+                }
+                (ScanState::Brackets, b',') => {
+                    self.expects_item = self.arrays & 1 == 1;
                     ScanState::Brackets
                 }
                 (ScanState::Brackets, b'"') => ScanState::Text,
@@ -492,6 +529,30 @@ mod tests {
             let error = error.expect("it is refused");
             assert!(ids.len() == good && error.contains(expect), "{text}: {ids:?} {error}");
         }
+    }
+
+    #[test]
+    fn the_items_of_arrays_are_counted_and_the_fields_of_objects_are_not() {
+        for (text, items) in [
+            (r#"{"a": 1, "b": "[1,2]", "c": [ ]}"#, 0),
+            (r#"{"a": [{"x": 1, "y": 2}, {}], "b": [0, "1,"]}"#, 4),
+            (r#"{"a": [{"a": [{"a": [[]]}]}]}"#, 3),
+        ] {
+            let mut scanner = ValueScanner::default();
+            assert_eq!(scanner.find_end(text.as_bytes(), More::May), Some(text.len()));
+            assert_eq!(scanner.items, items, "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_transaction_with_too_many_items_is_refused_before_it_is_parsed() {
+        // The parser would complain about `x` instead.
+        let text = format!("{{\"compare\": [x{}]}}", ", {}".repeat(TXN_OPS_FACTOR));
+        let mut messages = messages(text.leak(), 16);
+        messages.set_limit(1 << 10);
+        messages.expect_transaction(1);
+        let refusal = messages.read_single(Rest::Read).await.expect_err("it has one too many");
+        assert_eq!(refusal.message(), ApiError::TooManyOps.text());
     }
 
     #[tokio::test]

@@ -7,6 +7,10 @@
 //! Its size is not known in advance, and waiting for memory before every read would put small reads
 //! behind large ones. So a response takes its [`ResponseMemory`] as it grows, and begins again if
 //! it has to wait.
+//!
+//! gRPC sends a message's length first, so all keys must be visited before the first is sent. Once
+//! a response has its share of the memory, the remaining keys are only measured, and are read a
+//! second time as the connection takes them.
 
 use futures_util::future::BoxFuture;
 use jangada_kv::{
@@ -47,6 +51,12 @@ const INLINE_SLICES: usize = 2;
 
 /// The most slices in one step on another thread: a few milliseconds of work.
 const STEP_SLICES: usize = 16;
+
+/// A response keeps the keys that it has read in one part in this many of the memory for responses.
+const KEPT_PARTS: usize = 4;
+
+/// And in at most this many bytes. Only longer lists pay for a second read.
+const KEPT_BYTES_MAX: usize = 64 << 20;
 
 /// The memory that sorting takes for each key that may be returned, in bytes.
 const RANKED_KEY_BYTES: usize = 192;
@@ -342,12 +352,44 @@ impl<'a, B: MemberApi> ResponseBuilder<'a, B> {
         field: u8,
         mut slices: RangeSlices,
     ) -> Result<RangeSlices, Interrupted> {
+        let kept_bytes_max = KEPT_BYTES_MAX.min(self.memory.total_bytes() / KEPT_PARTS);
         while !slices.is_done() {
+            if self.held >= kept_bytes_max
+                && let Some(unread) = slices.fork(self.context.api.store())?
+            {
+                let (measured, bytes) = self.measure(slices, message.bytes()).await?;
+                let memory = message.memory_bytes();
+                message.unread(field, unread, bytes);
+                self.hold(message.memory_bytes() - memory)?;
+                return Ok(measured);
+            }
             let keys;
             (slices, keys) = self.step(slices).await?;
             self.append(message, field, keys)?;
         }
         Ok(slices)
+    }
+
+    /// Returns the encoded length of the remaining keys, which follow `before` bytes.
+    async fn measure(
+        &mut self,
+        mut slices: RangeSlices,
+        before: usize,
+    ) -> Result<(RangeSlices, usize), Interrupted> {
+        let mut bytes = 0;
+        while !slices.is_done() {
+            let read = move |store: &ReadHandle| (slices.next_parts(store), slices);
+            let parts;
+            (parts, slices) = self.context.read_from_disk(read).await;
+            for part in parts? {
+                bytes += part.encoded_bytes();
+                // The limit also bounds the work of a transaction that repeats a range.
+                self.bytes += part.added_memory_bytes().min(part.encoded_bytes());
+            }
+            framing::check_length(self.bytes, self.bytes_max)?;
+            framing::prefix(before + bytes)?;
+        }
+        Ok((slices, bytes))
     }
 
     /// Reads the next keys: at first inline, then on a processor of their own, and on a thread for

@@ -25,8 +25,8 @@ use super::body::{Body, StreamBody};
 use super::messages::Requests;
 use super::{Call, EncodedResponse, Received, decode, framing};
 use super::{
-    auth, cluster, election, health, kv, lease, lock, maintenance, range_stream, snapshot, standby,
-    watch,
+    auth, cluster, election, health, kv, lease, lock, maintenance, quota, range_stream, snapshot,
+    standby, watch,
 };
 use crate::auth::Credentials;
 use crate::context::Context;

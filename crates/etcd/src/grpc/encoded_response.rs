@@ -15,7 +15,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::poll_fn;
 use http_body::Frame;
 use http_body_util::BodyExt;
-use jangada_kv::{KeyValue, KvError, ListPart, RangeRequest, ReadHandle};
+use jangada_kv::{KeyValue, KvError, ListPart, RangeRequest, RangeSlices, ReadHandle};
 use jangada_listen::{Grant, Resource, ResponseMemory, SMALL_BYTES, Share};
 use jangada_store::MemberApi;
 use prost::encoding::{self, WireType};
@@ -77,6 +77,52 @@ pub(crate) enum Piece {
     Encoded(Bytes),
     /// Keys, to be encoded as the field with this number. The grant counts their memory.
     Rows(u8, ListPart, Option<Grant>),
+    /// Keys that have only been measured.
+    Unread(Box<Unread>),
+}
+
+/// The rest of a range, which is read again as it is sent.
+#[derive(Debug)]
+pub(crate) struct Unread {
+    field: u8,
+    slices: RangeSlices,
+    /// The encoded length of the keys that `slices` has yet to return.
+    bytes: usize,
+    memory: Option<Grant>,
+}
+
+impl Unread {
+    /// Reads the next keys, and puts them in front of `pieces`, followed by the rest.
+    async fn read_into<B: MemberApi>(
+        mut self: Box<Self>,
+        pieces: &mut VecDeque<Piece>,
+        context: &Context<B>,
+    ) -> Result<(), Status> {
+        let read = move |store: &ReadHandle| (self.slices.next_parts(store), self);
+        let (parts, mut rest) = context.read_from_disk(read).await;
+        let parts = parts.map_err(|error| match error {
+            KvError::Compacted => read_too_slowly(),
+            error => ApiError::from(error).into(),
+        })?;
+
+        // The keys differ only if a snapshot has repaired the store in between.
+        let bytes = parts.iter().map(ListPart::encoded_bytes).sum();
+        rest.bytes = rest.bytes.checked_sub(bytes).ok_or_else(read_too_slowly)?;
+        if rest.slices.is_done() && rest.bytes > 0 {
+            return Err(read_too_slowly());
+        }
+
+        let field = rest.field;
+        if rest.bytes > 0 {
+            pieces.push_front(Piece::Unread(rest));
+        }
+        parts.into_iter().rev().for_each(|part| pieces.push_front(Piece::Rows(field, part, None)));
+        Ok(())
+    }
+}
+
+fn read_too_slowly() -> Status {
+    Status::unavailable("the list was read too slowly; ask for less at a time")
 }
 
 impl Piece {
@@ -84,11 +130,16 @@ impl Piece {
         match self {
             Piece::Encoded(bytes) => bytes.len(),
             Piece::Rows(_, part, _) => part.encoded_bytes(),
+            Piece::Unread(unread) => unread.bytes,
         }
     }
 
     fn needs_disk(&self) -> bool {
-        matches!(self, Piece::Rows(_, part, _) if part.needs_disk())
+        match self {
+            Piece::Encoded(_) => false,
+            Piece::Rows(_, part, _) => part.needs_disk(),
+            Piece::Unread(_) => true,
+        }
     }
 
     /// By how much the piece's memory grows when it is encoded.
@@ -96,6 +147,7 @@ impl Piece {
         match self {
             Piece::Encoded(_) => 0,
             Piece::Rows(_, part, _) => part.encoded_bytes().saturating_sub(part.memory_bytes()),
+            Piece::Unread(unread) => unread.bytes,
         }
     }
 
@@ -105,43 +157,58 @@ impl Piece {
         match self {
             Piece::Encoded(bytes) => Piece::Encoded(memory.attach(bytes)),
             Piece::Rows(field, part, _) => Piece::Rows(field, part, Some(memory)),
+            Piece::Unread(mut unread) => {
+                unread.memory = Some(memory);
+                Piece::Unread(unread)
+            }
         }
     }
+}
 
-    /// The piece's bytes. Values that the page cache lacks are read on another thread.
-    async fn encode<B: MemberApi>(self, context: &Context<B>) -> Result<Bytes, ApiError> {
-        let (field, part, memory) = match self {
-            Piece::Encoded(bytes) => return Ok(bytes),
-            Piece::Rows(field, part, memory) => (field, part, memory),
-        };
-        let encoded = match part.encode_in_memory(field) {
-            Some(encoded) => encoded,
-            None => context.read_from_disk(move |store| part.encode(field, store)).await?,
-        };
-        Ok(match memory {
-            Some(memory) => memory.attach(encoded),
-            None => encoded,
-        })
-    }
+/// Takes the next bytes of a response. Values that the page cache lacks are read on another thread.
+async fn encode_next<B: MemberApi>(
+    pieces: &mut VecDeque<Piece>,
+    context: &Context<B>,
+) -> Result<Bytes, Status> {
+    let (field, part, memory) = loop {
+        match pieces.pop_front() {
+            None => return Ok(Bytes::new()),
+            Some(Piece::Encoded(bytes)) => return Ok(bytes),
+            Some(Piece::Rows(field, part, memory)) => break (field, part, memory),
+            Some(Piece::Unread(unread)) => unread.read_into(pieces, context).await?,
+        }
+    };
+    let encoded = match part.encode_in_memory(field) {
+        Some(encoded) => encoded,
+        None => {
+            let read = context.read_from_disk(move |store| part.encode(field, store));
+            read.await.map_err(ApiError::from)?
+        }
+    };
+    Ok(match memory {
+        Some(memory) => memory.attach(encoded),
+        None => encoded,
+    })
 }
 
 /// The body that sends a response's pieces and then the trailers. A task encodes one piece ahead of
 /// the connection.
 pub(crate) fn body<B: MemberApi>(
     context: &Context<B>,
-    pieces: VecDeque<Piece>,
+    mut pieces: VecDeque<Piece>,
     mut call: Call,
 ) -> StreamBody {
     let (sender, mut receiver) = mpsc::channel(1);
-    let (context, mut left) = (context.clone(), pieces.len());
+    let context = context.clone();
+    let mut unsent_bytes = pieces.iter().map(Piece::len).sum();
     let limit = match pieces.iter().any(Piece::needs_disk) {
-        true => time_limit(pieces.iter().map(Piece::len).sum()),
+        true => time_limit(unsent_bytes),
         false => Duration::MAX,
     };
     let sending = async move {
-        for piece in pieces {
+        while !pieces.is_empty() {
             let Ok(room) = sender.reserve().await else { return };
-            room.send(piece.encode(&context).await);
+            room.send(encode_next(&mut pieces, &context).await);
         }
     };
     // While flow control holds the body back, nothing polls it. So only a separate task can release
@@ -158,12 +225,12 @@ pub(crate) fn body<B: MemberApi>(
         }
         let status = match ready!(receiver.poll_recv(task)) {
             Some(Ok(piece)) => {
-                left -= 1;
+                unsent_bytes -= piece.len();
                 return Poll::Ready(Some(Ok(Frame::data(piece))));
             }
-            Some(Err(error)) => error.into(),
-            None if left == 0 => Status::ok(""),
-            None => Status::unavailable("the list was read too slowly; ask for less at a time"),
+            Some(Err(status)) => status,
+            None if unsent_bytes == 0 => Status::ok(""),
+            None => read_too_slowly(),
         };
         is_ended = true;
         call.end(status.code());
@@ -214,17 +281,17 @@ impl EncodedResponse {
     pub(crate) async fn into_message<B: MemberApi>(
         self,
         context: &Context<B>,
-    ) -> Result<Bytes, ApiError> {
+    ) -> Result<Bytes, Status> {
         let mut message = match self {
             EncodedResponse::Whole(bytes) => bytes,
-            EncodedResponse::Pieces(pieces) => {
+            EncodedResponse::Pieces(mut pieces) => {
                 let mut all = BytesMut::with_capacity(pieces.iter().map(Piece::len).sum());
-                for piece in pieces {
+                while let Some(piece) = pieces.front() {
                     // A long list must not hold up the thread.
                     if piece.needs_disk() {
                         tokio::task::yield_now().await;
                     }
-                    all.put_slice(&piece.encode(context).await?);
+                    all.put_slice(&encode_next(&mut pieces, context).await?);
                 }
                 all.freeze()
             }
@@ -346,6 +413,13 @@ impl MessageEncoder {
         }
         self.piece(Piece::Encoded(part.encode(field, store)?));
         Ok(bytes)
+    }
+
+    /// Appends the remaining keys of `slices` as a repeated field, whose length is `bytes`.
+    pub(crate) fn unread(&mut self, field: u8, slices: RangeSlices, bytes: usize) {
+        if bytes > 0 {
+            self.piece(Piece::Unread(Box::new(Unread { field, slices, bytes, memory: None })));
+        }
     }
 
     /// Appends a field that holds the message `inner`.
@@ -480,6 +554,7 @@ mod tests {
             let encode = |piece| match piece {
                 Piece::Encoded(bytes) => bytes,
                 Piece::Rows(field, part, _) => part.encode(field, &store).expect("it is in memory"),
+                Piece::Unread(_) => unreachable!("no range is read"),
             };
             let found: Vec<u8> = pieces.into_iter().flat_map(encode).collect();
             assert_eq!(found, framing::encode(&message).expect("it is small"));

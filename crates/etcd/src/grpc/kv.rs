@@ -242,7 +242,7 @@ pub(crate) fn put<B: MemberApi>(
         let reply = context.api.propose_encoded(buffer).await;
         audited.end_with_reply(&reply);
         drop(room);
-        let (revision, answer) = answer(reply.map_err(ApiError::from)?)?;
+        let (revision, answer) = answer_to_write(context, reply.map_err(ApiError::from)?)?;
         let (answer, _room) = match answer {
             CommandResponse::Deferred(_) => {
                 let read = || deferred::complete(context, revision, answer.clone());
@@ -286,7 +286,7 @@ pub(crate) async fn delete_range<B: MemberApi>(
         .add_auth_info(&context.api, credentials, Command::DeleteRange(delete))
         .await?;
     let room = admit_write(context, request.bytes, examined).await?;
-    let (revision, answer) = propose_audited(context, command).await?;
+    let (revision, answer) = answer(propose_audited(context, command).await?)?;
     drop(room);
     context.metrics.store.deletes.increment();
     respond(context, revision, answer, examined).await
@@ -327,7 +327,8 @@ pub(crate) async fn txn<B: MemberApi>(
         // The store may have grown beyond the limit during the wait.
         prepare(context, &txn).await?;
     }
-    let (revision, answer) = propose_for(context, credentials, Command::Txn(txn)).await?;
+    let reply = propose_within_quota(context, credentials, Command::Txn(txn)).await?;
+    let (revision, answer) = answer_to_write(context, reply)?;
     drop(room);
     count_txn(&context.metrics, &answer);
     respond(context, revision, answer, examined).await
@@ -486,6 +487,14 @@ pub(super) async fn propose_for<B: MemberApi>(
     credentials: Credentials<'_>,
     command: Command,
 ) -> Result<(i64, CommandResponse), ApiError> {
+    answer(propose_within_quota(context, credentials, command).await?)
+}
+
+async fn propose_within_quota<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    command: Command,
+) -> Result<Reply, ApiError> {
     let cost = jangada_kv::cost(&command);
     if quota::is_exceeded(&context.api, cost) {
         let access =
@@ -500,11 +509,11 @@ pub(super) async fn propose_for<B: MemberApi>(
 async fn propose_audited<B: MemberApi>(
     context: &Context<B>,
     command: Command,
-) -> Result<(i64, CommandResponse), ApiError> {
+) -> Result<Reply, ApiError> {
     let audited = AuditedChange::of_command(context, &command)?;
     let reply = context.api.propose(command).await;
     audited.end_with_reply(&reply);
-    answer(reply?)
+    Ok(reply?)
 }
 
 /// Proposes the member's own command, without authorisation.
@@ -518,6 +527,19 @@ pub(super) async fn propose<B: MemberApi>(
 /// The revision and the result of a command.
 fn answer(reply: Reply) -> Result<(i64, CommandResponse), ApiError> {
     Ok((reply.revision, reply.result?))
+}
+
+/// As [`answer`], but the error for a full prefix names that prefix.
+fn answer_to_write<B: MemberApi>(
+    context: &Context<B>,
+    reply: Reply,
+) -> Result<(i64, CommandResponse), Status> {
+    if let Err(KvError::PrefixFull(id)) = reply.result
+        && let Some(description) = context.api.store().read().describe_full_prefix(id)
+    {
+        return Err(Status::new(ApiError::PrefixFull.code(), format!("jangada: {description}")));
+    }
+    Ok(answer(reply)?)
 }
 
 /// Rejects a request above the size limit, measured as in etcd.

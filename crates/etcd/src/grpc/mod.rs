@@ -26,6 +26,7 @@ pub(crate) mod maintenance;
 pub(crate) mod messages;
 mod once_then_pending;
 mod outgoing;
+mod quota;
 mod range_stream;
 mod slow_call;
 mod snapshot;
@@ -175,7 +176,7 @@ pub(crate) async fn answer_message<B: MemberApi>(
     let message = match answered {
         Ok(response) => {
             call.answered(response.message_bytes());
-            response.into_message(context).await.map_err(Status::from)
+            response.into_message(context).await
         }
         Err(status) => Err(status),
     };

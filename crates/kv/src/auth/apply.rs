@@ -145,8 +145,8 @@ impl Auth {
 
         // Its holders lose the role, so that they do not get a later role of the same name.
         let mut rows = Vec::new();
-        for (name, user) in self.users.iter().filter(|(_, user)| user.roles.contains(&role)) {
-            let mut user = user.clone();
+        for name in self.holders.get(&role).into_iter().flatten() {
+            let mut user = self.users[name].clone();
             user.roles.remove(&role);
             rows.push(AuthRow::User(name.clone(), user));
         }
@@ -173,8 +173,8 @@ impl Auth {
         if let Some(present) = permissions.iter_mut().find(same) {
             present.kind = permission.kind;
         } else if permissions.len() >= ROLE_PERMISSIONS_MAX {
-            // The limit bounds the cost of applying a change, which merges the role's ranges again
-            // for each of its users. The check of a request never walks this list.
+            // The limit bounds the cost of applying a change, which merges the role's ranges again.
+            // The check of a request never walks this list.
             return Err(KvError::NoSpace);
         } else {
             // The list stays ordered by key, as etcd lists it.

@@ -5,7 +5,7 @@
 //! (CVE-2026-33413).
 
 use super::Auth;
-use super::spans::Spans;
+use super::spans::{Spans, Union};
 use crate::data::api::{DeleteRangeRequest, KvError, PutRequest, RequestOp, TxnRequest};
 use crate::data::auth::{AuthCommand, AuthInfo};
 use crate::data::command::Command;
@@ -127,7 +127,9 @@ impl AccessControl<'_> {
             {
                 Ok(())
             }
-            Command::Auth(_) | Command::Standby(_) => self.permit(caller, Access::Root),
+            Command::Auth(_) | Command::Standby(_) | Command::Quota(_) => {
+                self.permit(caller, Access::Root)
+            }
             Command::Lease(LeaseCommand::Grant { .. }) => self.permit(caller, Access::Known),
             Command::Lease(LeaseCommand::Revoke { id }) => {
                 self.permit(caller, Access::LeaseWrite(*id))
@@ -254,7 +256,11 @@ impl Auth {
     }
 
     /// The ranges that a caller may read or write; `None` if there is no restriction.
-    fn spans_of(&self, auth_info: &AuthInfo, verb: Verb) -> Result<Option<&Spans>, KvError> {
+    fn spans_of(
+        &self,
+        auth_info: &AuthInfo,
+        verb: Verb,
+    ) -> Result<Option<Union<impl Iterator<Item = &Spans> + Clone>>, KvError> {
         if auth_info.is_anonymous() {
             return Err(KvError::UserEmpty);
         }
@@ -270,12 +276,11 @@ impl Auth {
             return Ok(None);
         }
 
-        // A user without a role has no entry.
-        let permissions = self.permissions.get(&auth_info.user).ok_or(KvError::PermissionDenied)?;
-        Ok(Some(match verb {
+        let roles = user.roles.iter().filter_map(|role| self.permissions.get(role));
+        Ok(Some(Union(roles.map(move |permissions| match verb {
             Verb::Read => &permissions.read,
             Verb::Write => &permissions.write,
-        }))
+        }))))
     }
 
     fn permit_root(&self, auth_info: &AuthInfo) -> Result<(), KvError> {

@@ -5,7 +5,7 @@
 //! Invariants:
 //! 1. The auth revision starts at 1 and never falls. Changing users, roles or permissions raises
 //!    it, as does disabling authentication.
-//! 2. A user's ranges are always the merged ranges of the user's roles.
+//! 2. The merged ranges, the holders and the footprint follow from the users and the roles.
 //! 3. While authentication is enabled, the user `root` has the role `root`, and a token key exists.
 //!    A state imported from etcd gets its key at the first login.
 
@@ -36,8 +36,15 @@ pub const ROOT_ROLE: &str = "root";
 /// The most users, and the most roles. All are kept in memory and sent in one snapshot chunk.
 pub const AUTH_NAMES_MAX: usize = 1 << 17;
 
-/// The most permissions of a role. Each change merges them again for all its users.
+/// The most permissions of a role. Each change merges and stores them all again.
 pub const ROLE_PERMISSIONS_MAX: usize = 1 << 12;
+
+/// About the memory of a user or a role without its lists, in bytes.
+const NAME_BYTES: usize = 512;
+
+/// About the memory of a permission with its merged ranges, or of a granted role, without their
+/// keys and names.
+const ITEM_BYTES: usize = 256;
 
 /// A user.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -65,11 +72,16 @@ pub struct Auth {
     settings: Settings,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// The merged ranges by user (invariant 2). Users without a role have no entry.
+    /// The merged ranges by role. They are not merged by user, because a large role would then
+    /// take its memory, and the time for each change, once for each of its users.
     permissions: BTreeMap<String, RangePermissions>,
+    /// The names of the users by role. Roles without a user have no entry.
+    holders: BTreeMap<String, BTreeSet<String>>,
+    /// About the memory of all this, in bytes.
+    footprint: u64,
 }
 
-/// The keys that a user may read and write, merged so that a check is one binary search.
+/// The keys that a role may read and write, merged so that a check is one binary search.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct RangePermissions {
     read: Spans,
@@ -119,8 +131,12 @@ impl Auth {
         &self.roles
     }
 
+    /// About the memory of the users and roles, in bytes.
+    pub(crate) fn footprint(&self) -> u64 {
+        self.footprint
+    }
+
     /// Applies a changed row, which is the stored form of a user, a role or the settings.
-    /// Recomputes the ranges of the users that it affects (invariant 2).
     pub(crate) fn apply_row(&mut self, auth_row: &AuthRow) {
         match auth_row {
             AuthRow::Settings(settings) => {
@@ -128,51 +144,52 @@ impl Auth {
                 self.settings = *settings;
             }
             AuthRow::User(name, user) => {
+                self.remove_user(name);
+                for role in &user.roles {
+                    self.holders.entry(role.clone()).or_default().insert(name.clone());
+                }
                 self.users.insert(name.clone(), user.clone());
-                self.merge_ranges(name);
             }
-            AuthRow::UserGone(name) => {
-                self.users.remove(name);
-                self.permissions.remove(name);
-            }
+            AuthRow::UserGone(name) => self.remove_user(name),
             AuthRow::Role(name, role) => {
+                self.remove_role(name);
+                self.permissions.insert(name.clone(), RangePermissions::of(role));
                 self.roles.insert(name.clone(), role.clone());
-                self.merge_ranges_of_holders(name);
             }
-            AuthRow::RoleGone(name) => {
-                self.roles.remove(name);
-                self.merge_ranges_of_holders(name);
+            AuthRow::RoleGone(name) => self.remove_role(name),
+        }
+        self.footprint += auth_row.footprint();
+    }
+
+    fn remove_user(&mut self, name: &str) {
+        let Some(user) = self.users.remove(name) else { return };
+        self.footprint -= user.footprint(name);
+        for role in &user.roles {
+            let holders = self.holders.get_mut(role).expect("auth invariant 2");
+            holders.remove(name);
+            if holders.is_empty() {
+                self.holders.remove(role);
             }
         }
     }
 
-    /// Recomputes the ranges of all users who have this role.
-    fn merge_ranges_of_holders(&mut self, role: &str) {
-        let with = self.users.iter().filter(|(_, user)| user.roles.contains(role));
-        let names: Vec<String> = with.map(|(name, _)| name.clone()).collect();
-        names.iter().for_each(|name| self.merge_ranges(name));
+    fn remove_role(&mut self, name: &str) {
+        let Some(role) = self.roles.remove(name) else { return };
+        self.footprint -= role.footprint(name);
+        self.permissions.remove(name);
     }
+}
 
-    /// Recomputes a user's ranges from the user's roles.
-    fn merge_ranges(&mut self, name: &str) {
-        let Some(user) = self.users.get(name).filter(|user| !user.roles.is_empty()) else {
-            self.permissions.remove(name);
-            return;
-        };
-        let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
-        let permissions: Vec<&Permission> = roles.flat_map(|role| &role.permissions).collect();
-
+impl RangePermissions {
+    fn of(role: &Role) -> RangePermissions {
         let spans_for = |kind: PermissionKind| {
-            let granting = permissions.iter().filter(|permission| {
+            let granting = role.permissions.iter().filter(|permission| {
                 permission.kind == kind || permission.kind == PermissionKind::ReadWrite
             });
             Spans::of(granting.map(|permission| (&permission.key, &permission.range_end)))
         };
-        let permissions = RangePermissions {
-            read: spans_for(PermissionKind::Read),
-            write: spans_for(PermissionKind::Write),
-        };
-        self.permissions.insert(name.to_owned(), permissions);
+        let (read, write) = (spans_for(PermissionKind::Read), spans_for(PermissionKind::Write));
+        RangePermissions { read, write }
     }
 }
 
@@ -181,5 +198,29 @@ impl User {
     #[must_use]
     pub fn is_root(&self) -> bool {
         self.roles.contains(ROOT_ROLE)
+    }
+
+    fn footprint(&self, name: &str) -> u64 {
+        let roles = self.roles.iter().map(|role| ITEM_BYTES + role.len() + name.len());
+        (NAME_BYTES + name.len() + self.password.0.len() + roles.sum::<usize>()) as u64
+    }
+}
+
+impl Role {
+    fn footprint(&self, name: &str) -> u64 {
+        // The end of a single key's span is another copy of the key, for reading and for writing.
+        let bytes = |one: &Permission| ITEM_BYTES + 3 * one.key.len() + one.range_end.len();
+        (NAME_BYTES + 3 * name.len() + self.permissions.iter().map(bytes).sum::<usize>()) as u64
+    }
+}
+
+impl AuthRow {
+    /// About the memory that the row's user or role takes, in bytes.
+    pub(crate) fn footprint(&self) -> u64 {
+        match self {
+            AuthRow::User(name, user) => user.footprint(name),
+            AuthRow::Role(name, role) => role.footprint(name),
+            AuthRow::Settings(_) | AuthRow::UserGone(_) | AuthRow::RoleGone(_) => 0,
+        }
     }
 }

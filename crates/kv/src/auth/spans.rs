@@ -1,6 +1,6 @@
 //! A normalised union of key ranges.
 //!
-//! A request may cover keys that different permissions grant, so a user's ranges are merged before
+//! A request may cover keys that different permissions grant, so a role's ranges are merged before
 //! they are checked. A *range* is etcd's pair of `key` and `range_end`, where an empty end means
 //! that key alone, and a zero byte means no end. A *span* has a plain start and end.
 //!
@@ -40,17 +40,31 @@ impl Spans {
         Spans(merged)
     }
 
+    fn containing(&self, key: &[u8]) -> Option<&Span> {
+        let after = self.0.partition_point(|span| span.start[..] <= *key);
+        let last = self.0.get(after.checked_sub(1)?)?;
+        last.end.as_ref().is_none_or(|end| key < &end[..]).then_some(last)
+    }
+}
+
+/// The spans of all roles of a user.
+pub(super) struct Union<I>(pub(super) I);
+
+impl<'a, I: Iterator<Item = &'a Spans> + Clone> Union<I> {
     /// Whether the spans contain every key of a range. A range that ends at or before `key` has no
     /// keys, and counts as `key` alone, as in etcd.
     pub(super) fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
-        // Spans do not touch (invariant 1), so a single span has to contain the whole range.
-        let Some(span) = self.last_starting_by(key) else { return false };
-        let Some(span_end) = &span.end else { return true };
-        match Interval::new(key, range_end) {
-            Interval::One(_) | Interval::Empty => key < &span_end[..],
-            Interval::Span(_, Some(range_end)) => range_end <= &span_end[..],
-            Interval::Span(_, None) => false,
+        let mut next = key;
+        while let Some(span) = self.containing(next) {
+            let Some(span_end) = &span.end else { return true };
+            match Interval::new(key, range_end) {
+                Interval::One(_) | Interval::Empty => return true,
+                Interval::Span(_, Some(range_end)) if range_end <= &span_end[..] => return true,
+                // Another role may grant the rest.
+                Interval::Span(..) => next = span_end,
+            }
         }
+        false
     }
 
     /// Whether the spans contain all these keys. There may be a million, so it looks only at the
@@ -58,21 +72,16 @@ impl Spans {
     pub(super) fn cover_all(&self, keys: &BTreeSet<Bytes>) -> bool {
         let mut next = keys.first();
         while let Some(key) = next {
-            let Some(span) = self.last_starting_by(key) else { return false };
+            let Some(span) = self.containing(key) else { return false };
             // A span without an end also contains all later keys.
             let Some(span_end) = &span.end else { return true };
-            if span_end <= key {
-                return false;
-            }
             next = keys.range::<[u8], _>((Included(&span_end[..]), Unbounded)).next();
         }
         true
     }
 
-    /// Returns the last span that starts at or before `key`. No other span can contain the key.
-    fn last_starting_by(&self, key: &[u8]) -> Option<&Span> {
-        let after = self.0.partition_point(|span| span.start[..] <= *key);
-        self.0.get(after.checked_sub(1)?)
+    fn containing(&self, key: &[u8]) -> Option<&'a Span> {
+        self.0.clone().find_map(|spans| spans.containing(key))
     }
 }
 
@@ -124,6 +133,12 @@ mod tests {
 
     fn spans(ranges: &[Range]) -> Spans {
         Spans::of(ranges.iter().map(|(key, end)| (key, end)))
+    }
+
+    impl Spans {
+        fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
+            Union(std::iter::once(self)).cover(key, range_end)
+        }
     }
 
     fn range(key: &[u8], end: &[u8]) -> Range {
@@ -178,9 +193,11 @@ mod tests {
         #[test]
         fn the_union_covers_what_its_ranges_hold_key_by_key(
             ranges in vec(any_range(), 0..6),
+            ranges_per_role in 1usize..6,
             asked in any_range(),
         ) {
-            let union = spans(&ranges);
+            let roles: Vec<Spans> = ranges.chunks(ranges_per_role).map(spans).collect();
+            let union = Union(roles.iter());
             let mut probes: Vec<Bytes> = Vec::new();
             for key in KEYS {
                 probes.push(Bytes::copy_from_slice(key));
@@ -201,7 +218,7 @@ mod tests {
                 let each = keys.iter().all(|key| union.cover(key, b""));
                 prop_assert_eq!(union.cover_all(&keys), each, "{:?}", keys);
             }
-            for pair in union.0.windows(2) {
+            for pair in roles.iter().flat_map(|role| role.0.windows(2)) {
                 let end = pair[0].end.as_ref().expect("only the last has no end");
                 prop_assert!(end < &pair[1].start);
             }

@@ -303,4 +303,16 @@ pub enum KvError {
     /// The store is a standby, whose keys and leases clients cannot change.
     #[error("the store is a standby; finish the migration first")]
     Standby,
+    /// The write would exceed the quota with this [ID](crate::PrefixQuota::id).
+    #[error("the write would exceed the quota of its prefix")]
+    PrefixFull(u32),
+    /// The prefix has no quota.
+    #[error("the prefix has no quota")]
+    QuotaNotFound,
+    /// A quota's prefix is empty, or longer than [the limit](crate::QUOTA_PREFIX_BYTES_MAX).
+    #[error("the prefix of a quota is empty or too long")]
+    QuotaPrefixInvalid,
+    /// [`QUOTAS_MAX`](crate::QUOTAS_MAX) quotas exist already.
+    #[error("there are too many quotas")]
+    TooManyQuotas,
 }

@@ -15,12 +15,13 @@ use super::api::{
 };
 use super::auth::{AuthCommand, AuthInfo, RequestHeader};
 use super::lease::{LEASE_TAGS, LeaseCommand, decode_lease, encode_lease};
+use super::prefix_quota::{QuotaCommand, TAG_DELETE_QUOTA, TAG_SET_QUOTA, decode_limits};
 use super::standby::{STANDBY_TAGS, StandbyCommand};
 use super::validate::TXN_DEPTH_MAX;
 use super::versions::FIRST_COMMAND_VERSION;
 
 /// The newest encoding version that this build reads. It writes each [`Command::version`].
-pub const COMMAND_VERSION: u16 = 1;
+pub const COMMAND_VERSION: u16 = 2;
 
 /// The highest revision that a bump gives a store. It leaves room for 2^62 more writes.
 pub const REVISION_MAX: i64 = i64::MAX / 2;
@@ -75,10 +76,13 @@ pub enum Command {
     Lease(LeaseCommand),
     /// Changes users, roles or permissions.
     Auth(AuthCommand),
+    /// Changes the quotas for prefixes.
+    Quota(QuotaCommand),
     /// Changes a standby.
     Standby(StandbyCommand),
     /// A transaction or a change of leases that may use the reserve above the quota, and so is
-    /// applied in spite of the alarm NOSPACE. No request of etcd's API leads to it.
+    /// applied in spite of the alarm NOSPACE and of full prefixes. No request of etcd's API leads
+    /// to it.
     Reserved(Box<Command>),
     /// A command with its caller. Cannot be nested.
     Authenticated(AuthInfo, Box<Command>),
@@ -187,7 +191,7 @@ pub enum DecodeError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PutFlags(u8);
 
-// The first byte of each encoded command. `lease.rs`, `auth.rs` and `standby.rs` have the others.
+// The first byte of each encoded command. The commands of other modules have their tags there.
 const TAG_PUT: u8 = 1;
 const TAG_DELETE_RANGE: u8 = 2;
 const TAG_TXN: u8 = 3;
@@ -318,6 +322,7 @@ impl Command {
             }
             Command::Lease(command) => encode_lease(buffer, command),
             Command::Auth(command) => command.encode_into(buffer),
+            Command::Quota(command) => command.encode_into(buffer),
             Command::Standby(command) => command.encode_into(buffer),
             Command::Authenticated(auth_info, command) => {
                 assert!(
@@ -654,6 +659,10 @@ impl<'a, F: Fn(&'a [u8]) -> Bytes> Reader<'a, F> {
                 other => return Err(DecodeError::Tag(other)),
             })),
             TAG_LINEAGE => Command::Lineage { expected: self.field()?, lineage: self.field()? },
+            TAG_SET_QUOTA => {
+                Command::Quota(QuotaCommand::Set(self.field()?, decode_limits(&mut self)?))
+            }
+            TAG_DELETE_QUOTA => Command::Quota(QuotaCommand::Delete(self.field()?)),
             TAG_REMOVE_MEMBER_ATTRIBUTES => Command::RemoveMemberAttributes(self.unsigned()?),
             tag if LEASE_TAGS.contains(&tag) => Command::Lease(decode_lease(tag, &mut self)?),
             tag if STANDBY_TAGS.contains(&tag) => {

@@ -12,7 +12,6 @@
 //!    and at most the compacted revision. It never falls.
 //! 3. The summary depends only on the log, so it is the same on all members.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -33,7 +32,7 @@ pub(crate) struct Deletions {
     unknown_until: i64,
     /// Rises whenever a result of [`Deletions::compacted_in`] may.
     pub(crate) generation: u64,
-    prefixes: Arc<[Prefix]>,
+    prefixes: Arc<Vec<Prefix>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,6 +43,8 @@ struct Prefix {
     newest: i64,
     /// No deletion that is compacted is newer than this.
     compacted: i64,
+    /// How many bytes the path has in common with the one before it.
+    shared: usize,
 }
 
 impl Deletions {
@@ -94,7 +95,7 @@ impl Deletions {
         let mut bytes = Vec::new();
         bytes.put_i64_le(self.unknown_until);
         bytes.put_u64_le(self.generation);
-        for Prefix { path, newest, compacted } in &*self.prefixes {
+        for Prefix { path, newest, compacted, .. } in &*self.prefixes {
             bytes.put_u8(path.len() as u8);
             bytes.put_slice(path);
             bytes.put_i64_le(*newest);
@@ -111,7 +112,9 @@ impl Deletions {
         while let Ok(length) = bytes.try_get_u8() {
             let path = Bytes::copy_from_slice(bytes.split_off(..usize::from(length))?);
             let (newest, compacted) = (bytes.try_get_i64_le().ok()?, bytes.try_get_i64_le().ok()?);
-            prefixes.push(Prefix { path, newest, compacted });
+            prefixes.push(Prefix { path, newest, compacted, shared: 0 });
+            let last = prefixes.len() - 1;
+            compare_with_previous(&mut prefixes, last);
         }
         Some(Deletions { unknown_until, generation, prefixes: prefixes.into() })
     }
@@ -123,30 +126,70 @@ impl Deletions {
 
     /// Adds a prefix in place of those that begin with it (invariant 1).
     fn insert(&mut self, path: Bytes, newest: i64) {
-        let (before, rest) = self.prefixes.split_at(self.first_from(&path));
-        let (merged, after) =
-            rest.split_at(rest.partition_point(|own| own.path.starts_with(&path)));
-        let newest = merged.iter().map(|own| own.newest).fold(newest, i64::max);
-        let compacted = merged.iter().map(|own| own.compacted).fold(0, i64::max);
+        let at = self.first_from(&path);
+        let prefixes = Arc::make_mut(&mut self.prefixes);
+        let end = at + prefixes[at..].partition_point(|own| own.path.starts_with(&path));
+        let newest = prefixes[at..end].iter().map(|own| own.newest).fold(newest, i64::max);
+        let compacted = prefixes[at..end].iter().map(|own| own.compacted).fold(0, i64::max);
         self.generation += u64::from(compacted > 0);
-        self.prefixes = [before, &[Prefix { path, newest, compacted }], after].concat().into();
+        prefixes.splice(at..end, [Prefix { path, newest, compacted, shared: 0 }]);
+        compare_with_previous(prefixes, at);
+        compare_with_previous(prefixes, at + 1);
     }
 
-    /// Returns the common start of neighbours that is repeated for the most bytes.
+    /// Returns the common start of neighbours that is repeated for the most bytes, and of several
+    /// such the last in byte order. It may run for each deleted key, so it takes one pass.
     fn most_repeated(&self) -> Bytes {
-        let mut repeated = BTreeMap::<&[u8], usize>::new();
-        for pair in self.prefixes.windows(2) {
-            let length = pair[0].path.iter().zip(&pair[1].path).take_while(|(a, b)| a == b).count();
-            *repeated.entry(&pair[0].path[..length]).or_default() += length;
+        // The common starts that may still be repeated, each longer than the one before it, after
+        // the bytes for which they are repeated so far.
+        let mut open: Vec<(usize, &[u8])> = Vec::new();
+        let mut most: (usize, &[u8]) = (0, &[]);
+        for prefix in self.prefixes.iter() {
+            while let Some(ended) = open.pop_if(|(_, start)| start.len() > prefix.shared) {
+                most = most.max(ended);
+            }
+            match open.last_mut() {
+                Some((bytes, start)) if start.len() == prefix.shared => *bytes += prefix.shared,
+                _ => open.push((prefix.shared, &prefix.path[..prefix.shared])),
+            }
         }
-        let most = repeated.into_iter().max_by_key(|(_, bytes)| *bytes);
-        Bytes::copy_from_slice(most.expect("there are several prefixes").0)
+        Bytes::copy_from_slice(open.into_iter().fold(most, Ord::max).1)
+    }
+}
+
+/// Sets [`Prefix::shared`] of the prefix at this place, if it exists and has a predecessor.
+fn compare_with_previous(prefixes: &mut [Prefix], at: usize) {
+    if let Some([.., previous, prefix]) = prefixes.get_mut(..=at) {
+        prefix.shared = previous.path.iter().zip(&prefix.path).take_while(|(a, b)| a == b).count();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
     use super::*;
+
+    proptest! {
+        /// Members of all releases must merge the same prefixes (invariant 3).
+        #[test]
+        fn the_most_repeated_start_is_that_of_the_definition(
+            paths in prop::collection::vec("[ab/]{1,7}", 2..60),
+        ) {
+            let mut deletions = Deletions::default();
+            paths.iter().for_each(|path| deletions.record(format!("/consul/{path}").as_bytes(), 1));
+            let mut repeated = BTreeMap::from([(&b""[..], 0)]);
+            for pair in deletions.prefixes.windows(2) {
+                let common = pair[0].path.iter().zip(&pair[1].path).take_while(|(a, b)| a == b);
+                let start = &pair[0].path[..common.count()];
+                *repeated.entry(start).or_default() += start.len();
+            }
+            let most = repeated.into_iter().max_by_key(|(_, bytes)| *bytes).unwrap();
+            prop_assert_eq!(deletions.most_repeated(), most.0);
+        }
+    }
 
     #[test]
     fn no_deletion_is_forgotten_and_a_quiet_folder_keeps_its_revision() {

@@ -7,6 +7,7 @@ pub(crate) mod deferred;
 pub(crate) mod deletions;
 pub(crate) mod interval;
 pub(crate) mod lease;
+pub(crate) mod prefix_quota;
 pub(crate) mod quota;
 pub(crate) mod reply;
 pub(crate) mod row;

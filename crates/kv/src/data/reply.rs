@@ -27,6 +27,8 @@ pub enum CommandResponse {
     Lease(LeaseResponse),
     /// To [`Command::Auth`](crate::Command::Auth).
     Auth,
+    /// To [`Command::Quota`](crate::Command::Quota).
+    Quota,
     /// To [`Command::Standby`](crate::Command::Standby): the resulting epoch, or `None` if the
     /// store is not a standby.
     Standby(Option<u64>),

@@ -92,6 +92,7 @@ pub fn cost(command: &Command) -> u64 {
         | Command::Member(_)
         | Command::RemoveMemberAttributes(_)
         | Command::Lineage { .. }
+        | Command::Quota(_)
         | Command::Auth(_) => 0,
         Command::Lease(LeaseCommand::Grant { .. }) => LEASE_BYTES,
         Command::Standby(StandbyCommand::Replay { revisions, .. }) => replay_cost(revisions),

@@ -8,6 +8,9 @@ use super::command::Command;
 /// The version of the commands that every build knows.
 pub const FIRST_COMMAND_VERSION: u16 = 1;
 
+/// The version that has introduced quotas for prefixes.
+const QUOTA_VERSION: u16 = 2;
+
 impl Command {
     /// The lowest encoding version that includes this command.
     #[must_use]
@@ -25,6 +28,7 @@ impl Command {
             | Command::Lease(_)
             | Command::Auth(_)
             | Command::Standby(_) => FIRST_COMMAND_VERSION,
+            Command::Quota(_) => QUOTA_VERSION,
             Command::Reserved(command) | Command::Authenticated(_, command) => command.version(),
         }
     }

@@ -19,6 +19,7 @@ use crate::auth::Auth;
 use crate::data::command::Alarm;
 use crate::data::deletions::Deletions;
 use crate::data::lease::{LEASE_TTL_MAX, Lease, LeaseUid};
+use crate::data::prefix_quota::{PrefixQuota, QuotaLimits, Quotas};
 use crate::data::row::{Revision, RowKey, decode_message, seal};
 
 /// Rows are written to the transaction once this many bytes are collected.
@@ -87,6 +88,8 @@ pub struct ImportMetadata {
     pub leases: Vec<(i64, i64, i64)>,
     /// Users, roles, and whether authentication is enabled.
     pub auth: Auth,
+    /// The quotas by prefix. The store counts their usage when it is opened.
+    pub quotas: Vec<(Bytes, QuotaLimits)>,
     /// What the new cluster remembers of its backups.
     pub lineage: Bytes,
     /// Whether the store is a standby. Leases then get their full TTL, since the source may have
@@ -209,6 +212,8 @@ impl Import {
         let revision = self.revision.max(rest.compacted.unwrap_or_default());
         // Without a compaction, the last row defines the store's revision.
         let raised = (self.last.main.max(FIRST_REVISION) < revision).then_some(revision);
+        let quotas =
+            rest.quotas.into_iter().map(|(prefix, limits)| PrefixQuota::new(prefix, limits));
         let meta = Meta {
             commits: 1,
             applied: rest.applied,
@@ -219,6 +224,7 @@ impl Import {
             stats: self.stats,
             leases: leases.into_values().collect(),
             auth: rest.auth,
+            quotas: Quotas::of(quotas.collect()),
             lineage: rest.lineage,
             deletions: Deletions::default().unknown_until(revision),
             alarms: Vec::from_iter(rest.standby.then_some(Alarm::standby(1))),

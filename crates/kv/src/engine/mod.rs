@@ -30,6 +30,7 @@ use crate::auth::{Auth, AuthRow};
 use crate::data::command::{Alarm, MemberAttributes};
 use crate::data::deletions::Deletions;
 use crate::data::lease::Lease;
+use crate::data::prefix_quota::Quotas;
 use crate::data::row::{Revision, RowError, RowKey};
 use crate::index::key_index::Content;
 use checkpoint::Checkpoint;
@@ -69,6 +70,7 @@ pub(crate) struct Meta {
     pub(crate) lineage: Bytes,
     /// Where keys were deleted.
     pub(crate) deletions: Deletions,
+    pub(crate) quotas: Quotas,
     /// The last requested compaction.
     pub(crate) compact_scheduled: Option<i64>,
     /// The last compaction whose rows are all removed.

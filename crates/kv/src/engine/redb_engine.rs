@@ -36,6 +36,7 @@ use crate::auth::{Auth, AuthRow};
 use crate::data::command::{Alarm, AlarmKind, MemberAttributes, decode_member, member_body};
 use crate::data::deletions::Deletions;
 use crate::data::lease::{Lease, LeaseUid};
+use crate::data::prefix_quota::Quotas;
 use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, checksum, decode_message, unseal};
 use crate::index::key_index::Content;
 
@@ -73,6 +74,7 @@ const META_REVISION: &str = "revision";
 const META_KEY_HASH: &str = "key_hash";
 const META_LINEAGE: &str = "lineage";
 const META_DELETIONS: &str = "deletions";
+const META_QUOTAS: &str = "quotas";
 const META_SCHEDULED: &str = "scheduled_compact_revision";
 const META_FINISHED: &str = "finished_compact_revision";
 const META_ROWS: &str = "rows";
@@ -534,6 +536,12 @@ impl Snapshot for RedbSnapshot {
             let revision = required(META_REVISION)? as i64;
             let deletions = table.get(META_DELETIONS).map_err(storage_error)?;
             let deletions = deletions.and_then(|stored| Deletions::decode(stored.value()));
+            let quotas = match table.get(META_QUOTAS).map_err(storage_error)? {
+                Some(stored) => unsealed(stored.value())
+                    .and_then(|encoded| Quotas::decode(encoded).ok())
+                    .ok_or_else(|| EngineError::Meta("the quotas are corrupt".to_owned()))?,
+                None => Quotas::default(),
+            };
             let commits = required(META_COMMITS)?;
             let stored = table.get(META_CHECKPOINT).map_err(storage_error)?;
             let (checkpoint, row_bytes) = stored
@@ -547,6 +555,7 @@ impl Snapshot for RedbSnapshot {
                 record: Bytes::copy_from_slice(record.value()),
                 revision,
                 deletions: deletions.unwrap_or(Deletions::default().unknown_until(revision)),
+                quotas,
                 key_hash: number(&table, META_KEY_HASH)?.unwrap_or(0),
                 lineage: lineage.map_or(Bytes::new(), |it| Bytes::copy_from_slice(it.value())),
                 compact_scheduled: number(&table, META_SCHEDULED)?.map(|number| number as i64),
@@ -800,6 +809,8 @@ impl Transaction for RedbTransaction {
             insert(&mut table, META_KEY_HASH, &meta.key_hash.to_le_bytes())?;
             insert(&mut table, META_LINEAGE, &meta.lineage)?;
             insert(&mut table, META_DELETIONS, &meta.deletions.encode())?;
+            let quotas = Some(meta.quotas.encode()).filter(|encoded| !encoded.is_empty());
+            insert_or_remove(&mut table, META_QUOTAS, quotas.map(seal))?;
             insert(&mut table, META_ROWS, &meta.stats.rows.to_le_bytes())?;
             insert(&mut table, META_ROWS_SUM, &meta.stats.sum.to_le_bytes())?;
             let checkpoint =

@@ -18,6 +18,7 @@ use crate::auth::Auth;
 use crate::data::api::KvError;
 use crate::data::command::{Alarm, MemberAttributes};
 use crate::data::lease::Lease;
+use crate::data::prefix_quota::PrefixQuota;
 use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, unseal};
 use crate::engine::pointer::Stored;
 use crate::engine::{Engine, EngineError, Meta, Next, Snapshot, Table};
@@ -98,6 +99,7 @@ impl ReadHandle {
                     revision: store.revision(),
                     key_hash: store.key_hash,
                     deletions: store.deletions.clone(),
+                    quotas: store.quotas().clone(),
                     lineage: store.lineage.clone(),
                     compact_scheduled: compacted,
                     members: guard.members(),
@@ -142,6 +144,9 @@ fn advance(meta: &mut Meta, batches: &[Arc<Batch>]) {
             MetadataChange::Auth(row) => meta.auth.apply_row(row),
             MetadataChange::Lineage(lineage) => meta.lineage = lineage.clone(),
         }
+    }
+    for change in batches.iter().flat_map(|batch| &batch.quota_changes) {
+        meta.quotas.apply(change);
     }
     meta.members.extend(members.into_values());
     meta.leases.extend(leases.into_values());
@@ -217,6 +222,12 @@ impl Export {
     #[must_use]
     pub fn leases(&self) -> &[Lease] {
         &self.meta.leases
+    }
+
+    /// The quotas, ordered by prefix.
+    #[must_use]
+    pub fn quotas(&self) -> &[PrefixQuota] {
+        self.meta.quotas.all()
     }
 
     /// The auth state.

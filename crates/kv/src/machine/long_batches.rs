@@ -7,6 +7,7 @@ use super::read_handle::{ReadGuard, ReadHandle};
 use crate::data::api::{RequestOp, TxnRequest};
 use crate::data::command::{Command, CommittedCommand, view_put};
 use crate::data::lease::LeaseCommand;
+use crate::data::prefix_quota::QuotaCommand;
 use crate::data::standby::{KeyChange, StandbyCommand};
 
 /// So many keys take some milliseconds, or on a starved machine a part of an election timeout.
@@ -49,6 +50,10 @@ impl ReadGuard<'_> {
                     KeyChange::Put { .. } | KeyChange::PutSameValue { .. } => 1,
                 });
                 each.sum()
+            }
+            // No key of the prefix is above this one, except in a binary keyspace.
+            Command::Quota(QuotaCommand::Set(prefix, _)) => {
+                self.keys_in(prefix, &[&prefix[..], &[u8::MAX]].concat())
             }
             Command::Reserved(command) | Command::Authenticated(_, command) => {
                 self.keys_visited(command)

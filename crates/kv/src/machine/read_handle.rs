@@ -13,6 +13,7 @@ use crate::data::api::{KvError, RangeRequest, TxnRequest};
 use crate::data::auth::AuthInfo;
 use crate::data::command::{Alarm, AlarmKind, MemberAttributes};
 use crate::data::lease::Lease;
+use crate::data::prefix_quota::PrefixQuota;
 use crate::data::row::{RowView, decode_message};
 use crate::engine::EngineError;
 use crate::engine::value_log::{self, DiskAccess};
@@ -197,8 +198,8 @@ impl ReadHandle {
         self.inner.gauges.apply_bytes_peak.load(Ordering::Relaxed)
     }
 
-    /// About how much memory the index of keys and the leases take, in bytes. It locks the state
-    /// for a moment.
+    /// About how much memory the index of keys, the leases, the users and the roles take, in bytes.
+    /// It locks the state for a moment.
     #[must_use]
     pub fn index_bytes(&self) -> u64 {
         self.read().store.index_bytes()
@@ -409,6 +410,20 @@ impl ReadGuard<'_> {
     #[must_use]
     pub fn lease_keys(&self, id: i64) -> Option<impl ExactSizeIterator<Item = &Bytes>> {
         self.store.leases().keys(id).map(|keys| keys.iter())
+    }
+
+    /// The quotas, ordered by prefix.
+    #[must_use]
+    pub fn quotas(&self) -> &[PrefixQuota] {
+        self.store.quotas().all()
+    }
+
+    /// Says which prefix is full, for [`KvError::PrefixFull`] with this ID. `None` if its quota has
+    /// been deleted since.
+    #[must_use]
+    pub fn describe_full_prefix(&self, id: u32) -> Option<String> {
+        let quota = self.quotas().iter().find(|quota| quota.id() == id)?;
+        Some(format!("the quota of the prefix \"{}\" is exceeded", quota.prefix.escape_ascii()))
     }
 
     /// Users and roles.

@@ -59,6 +59,7 @@ impl WriteHandle {
             revision: store.revision(),
             key_hash: store.key_hash,
             deletions: store.deletions.clone(),
+            quotas: store.quotas().clone(),
             lineage: store.lineage.clone(),
             compact_scheduled: compacted,
             compact_finished: compacted

@@ -192,6 +192,21 @@ impl RangeSlices {
         Ok(parts)
     }
 
+    /// Returns a second reader of the remaining keys, so that they can be measured first and sent
+    /// later. Compactions wait for both, but for no longer than [`PIN_MS_MAX`](crate::PIN_MS_MAX).
+    /// `None` if the range is sorted, done or not begun.
+    ///
+    /// # Errors
+    /// A compaction has overtaken the read.
+    pub fn fork(&mut self, reader: &ReadHandle) -> Result<Option<RangeSlices>, KvError> {
+        let (Pass::Scan, Some(at)) = (&self.pass, self.at) else { return Ok(None) };
+        let guard = reader.read();
+        guard.store().check_readable(at, self.pin.as_ref())?;
+        let pin = Some(self.pin.get_or_insert_with(|| guard.store().pins.pin()).clone());
+        let range = self.range.clone();
+        Ok(Some(RangeSlices { range, pass: Pass::Scan, pin, planned: None, ..*self }))
+    }
+
     /// Whether the last slice has been read.
     #[must_use]
     pub fn is_done(&self) -> bool {
@@ -278,15 +293,15 @@ impl RangeSlices {
         // A pass that may stop early cannot count the keys as it goes. At an older revision the
         // count may have to visit every key, so it releases the lock between its parts.
         if is_first && (self.left.is_some() || range.count_only) {
-            let (mut count, mut next) = guard.store().count(range, at, None);
-            while let Some(from) = next {
+            let mut count = guard.store().begin_count(range, at);
+            self.count = loop {
+                if let Some(keys) = guard.store().count_part(&mut count) {
+                    break keys as i64;
+                }
                 drop(guard);
                 guard = reader.read();
                 guard.store().check_readable(at, self.pin.as_ref())?;
-                let (part, rest) = guard.store().count(range, at, Some(&from));
-                (count, next) = (count + part, rest);
-            }
-            self.count = count as i64;
+            };
         }
 
         let store = guard.store();

@@ -491,6 +491,7 @@ impl EngineWriter {
                 }
             }
         }
+        batch.quota_changes.iter().for_each(|change| self.next.quotas.apply(change));
         let leases = batch.leases();
         if !leases.is_empty() {
             self.open()?.live()?.set_leases(&leases)?;

@@ -14,6 +14,7 @@ use crate::auth::Auth;
 use crate::data::command::{Alarm, AlarmKind, decode_member, member_body};
 use crate::data::deletions::Deletions;
 use crate::data::lease::{Lease, LeaseUid};
+use crate::data::prefix_quota::Quotas;
 use crate::data::row::{RowKey, decode_message, unseal};
 use crate::engine::Meta;
 use crate::engine::table_stats::TableStats;
@@ -199,6 +200,12 @@ pub(crate) fn end(meta: &Meta, after: Option<RowKey>) -> Bytes {
         buffer.put_u32_le(bytes.len() as u32);
         buffer.put_slice(bytes);
     }
+    // Only a state with quotas has this field, so builds without them can read all others.
+    let quotas = meta.quotas.encode();
+    if !quotas.is_empty() {
+        buffer.put_u32_le(quotas.len() as u32);
+        buffer.put_slice(&quotas);
+    }
     seal(buffer)
 }
 
@@ -328,6 +335,9 @@ fn decode_end(mut rest: &[u8], state: State) -> Result<Content, ChunkError> {
         rows.push((field(&mut rest)?, field(&mut rest)?));
     }
     meta.auth = Auth::of_rows(rows).map_err(|_| ChunkError::Field)?;
+    if !rest.is_empty() {
+        meta.quotas = Quotas::decode(field(&mut rest)?).map_err(|_| ChunkError::Field)?;
+    }
     if revision <= 0 || meta.compact_scheduled.is_some_and(|compacted| compacted > revision) {
         return Err(ChunkError::Field);
     }

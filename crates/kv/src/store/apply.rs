@@ -124,6 +124,7 @@ impl Store {
             Command::Put(put) => {
                 self.check_alarms(Need::Space)?;
                 self.check_put(&put)?;
+                self.check_quotas(&put.key, (!put.ignore_value).then_some(&put.value))?;
                 Ok(CommandResponse::Put(self.put_request(changes, reads, &put)))
             }
             Command::DeleteRange(delete) => {
@@ -133,7 +134,13 @@ impl Store {
             Command::Txn(txn) => {
                 let need = if contains_put(&txn) { Need::Space } else { Need::Integrity };
                 self.check_alarms(need)?;
-                self.apply_txn(changes, reads, txn).map(CommandResponse::Txn)
+                let path = self.check_txn(&txn)?;
+                if !self.quota_table.is_empty() {
+                    let mut operations = Vec::new();
+                    collect_operations(&txn, &mut path.iter(), &mut operations);
+                    self.check_quotas_of(&operations)?;
+                }
+                Ok(CommandResponse::Txn(self.run(changes, reads, txn, &mut path.into_iter())))
             }
             Command::Compact { revision, .. } => self.apply_compact(changes, revision),
             Command::BumpRevision { amount, limit } => {
@@ -164,13 +171,15 @@ impl Store {
                 self.check_alarms(Need::Integrity)?;
                 match *command {
                     Command::Txn(txn) => {
-                        self.apply_txn(changes, reads, txn).map(CommandResponse::Txn)
+                        let path = &mut self.check_txn(&txn)?.into_iter();
+                        Ok(CommandResponse::Txn(self.run(changes, reads, txn, path)))
                     }
                     Command::Lease(command) => self.apply_lease(changes, command, entry),
                     _ => unreachable!("command: only transactions and leases use the reserve"),
                 }
             }
             Command::Auth(command) => self.apply_auth(changes, command),
+            Command::Quota(command) => self.apply_quota(changes, command),
             Command::Standby(command) => self.apply_standby(changes, command, entry.index),
             Command::Authenticated(..) => {
                 unreachable!("command: a request header holds no request header")
@@ -192,6 +201,7 @@ impl Store {
             value: (!put.ignore_value).then_some(put.value),
             lease: (!put.ignore_lease).then_some(put.lease),
         };
+        self.check_quotas(write.key, write.value)?;
         let prev_kv = put.prev_kv.then(|| self.previous(changes, reads, put.key)).flatten();
         self.put(changes, write);
         Ok(PutResponse { prev_kv })
@@ -290,21 +300,16 @@ impl Store {
         Ok(())
     }
 
-    /// Chooses the branches, checks all their operations, and only then runs them.
-    fn apply_txn(
-        &mut self,
-        changes: &mut Changes,
-        reads: &mut Reads,
-        txn: TxnRequest,
-    ) -> Result<TxnResponse, KvError> {
+    /// Chooses the branches, and checks all their operations. Returns the branch of each level.
+    fn check_txn(&mut self, txn: &TxnRequest) -> Result<Vec<Branch>, KvError> {
         let mut path = Vec::new();
         self.read_for_command(|store| {
             path.clear();
-            store.choose(&txn, &mut path)
+            store.choose(txn, &mut path)
         });
-        self.check_branch(&txn, &mut path.iter(), Check::Puts)?;
-        self.check_branch(&txn, &mut path.iter(), Check::Ranges)?;
-        Ok(self.run(changes, reads, txn, &mut path.into_iter()))
+        self.check_branch(txn, &mut path.iter(), Check::Puts)?;
+        self.check_branch(txn, &mut path.iter(), Check::Ranges)?;
+        Ok(path)
     }
 
     /// Appends the branch of each level to `path`, depth first. All are chosen before any operation
@@ -468,6 +473,21 @@ impl Store {
         changes.digest.mix(u64::from(crc32c::crc32c(&row)));
         self.set_member(member);
         CommandResponse::Member
+    }
+}
+
+/// Appends the operations in the branches of `path`, without the nested transactions themselves.
+fn collect_operations<'t, 'p>(
+    txn: &'t TxnRequest,
+    path: &mut impl Iterator<Item = &'p Branch>,
+    operations: &mut Vec<&'t RequestOp>,
+) {
+    let branch = path.next().expect("txn: the path has a branch for every level");
+    for operation in branch.of(txn) {
+        match operation {
+            RequestOp::Txn(nested) => collect_operations(nested, path, operations),
+            _ => operations.push(operation),
+        }
     }
 }
 

@@ -33,7 +33,7 @@ impl Digest {
     pub(crate) fn mix_result(&mut self, revision: i64, result: &Result<CommandResponse, KvError>) {
         self.mix(revision as u64);
         match result {
-            Err(error) => self.mix(0x100 | *error as u64),
+            Err(error) => self.mix(0x100 | number_of(*error)),
             Ok(CommandResponse::Put(_)) => self.mix(0),
             Ok(CommandResponse::DeleteRange(delete)) => self.mix(delete.deleted as u64),
             Ok(CommandResponse::Txn(txn)) => self.mix_txn(txn),
@@ -48,6 +48,7 @@ impl Digest {
             Ok(CommandResponse::Member) => self.mix(2),
             Ok(CommandResponse::Lease(answer)) => self.mix_lease(answer),
             Ok(CommandResponse::Auth) => self.mix(6),
+            Ok(CommandResponse::Quota) => self.mix(7),
             Ok(CommandResponse::Standby(epoch)) => self.mix(epoch.unwrap_or_default()),
         }
     }
@@ -76,5 +77,42 @@ impl Digest {
                 ResponseOp::Txn(txn) => self.mix_txn(txn),
             }
         }
+    }
+}
+
+/// An error's number in the digest, which is the same in all releases.
+fn number_of(error: KvError) -> u64 {
+    match error {
+        KvError::EmptyKey => 0,
+        KvError::KeyNotFound => 1,
+        KvError::ValueProvided => 2,
+        KvError::LeaseProvided => 3,
+        KvError::TooManyOps => 4,
+        KvError::DuplicateKey => 5,
+        KvError::Compacted => 6,
+        KvError::FutureRevision => 7,
+        KvError::LeaseNotFound => 8,
+        KvError::NoSpace => 9,
+        KvError::Corrupt => 10,
+        KvError::LeaseExists => 11,
+        KvError::LeaseTtlTooLarge => 12,
+        KvError::RootUserNotExist => 13,
+        KvError::RootRoleNotExist => 14,
+        KvError::UserAlreadyExists => 15,
+        KvError::UserEmpty => 16,
+        KvError::UserNotFound => 17,
+        KvError::RoleAlreadyExists => 18,
+        KvError::RoleNotFound => 19,
+        KvError::RoleEmpty => 20,
+        KvError::PermissionDenied => 21,
+        KvError::RoleNotGranted => 22,
+        KvError::PermissionNotGranted => 23,
+        KvError::InvalidAuthManagement => 24,
+        KvError::AuthOldRevision => 25,
+        KvError::Standby => 26,
+        KvError::PrefixFull(_) => 27,
+        KvError::QuotaNotFound => 28,
+        KvError::QuotaPrefixInvalid => 29,
+        KvError::TooManyQuotas => 30,
     }
 }

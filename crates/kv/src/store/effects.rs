@@ -19,6 +19,7 @@ use crate::auth::AuthRow;
 use crate::data::command::{Alarm, MemberAttributes};
 use crate::data::deletions::Deletions;
 use crate::data::lease::Lease;
+use crate::data::prefix_quota::QuotaChange;
 use crate::data::row::{
     ROW_CRC_BYTES, ROW_KEY_BYTES, Revision, RowKey, RowView, checksum, decode_message,
 };
@@ -80,6 +81,10 @@ pub(crate) struct Batch {
     /// One for each row, of whichever kind.
     entries: Vec<Entry>,
     pub(crate) metadata_changes: Vec<MetadataChange>,
+    /// The memory of the users and roles among those changes.
+    auth_bytes: usize,
+    /// These come with nearly every row, and so are kept apart from the larger changes.
+    pub(crate) quota_changes: Vec<QuotaChange>,
     /// The versions that the rows have replaced. Kept only while a watcher wants previous values.
     replaced: Vec<Replaced>,
     replaced_bytes: usize,
@@ -180,6 +185,11 @@ impl Batch {
         (crc, (row_key.as_bytes().len() + message) as u64)
     }
 
+    pub(crate) fn push_auth(&mut self, row: AuthRow) {
+        self.auth_bytes += row.footprint() as usize;
+        self.metadata_changes.push(MetadataChange::Auth(row));
+    }
+
     /// Replaces the last row with a copy of the row at `source`.
     pub(crate) fn drop_last_value(&mut self, source: Revision) -> Arc<CopiedRow> {
         let at = self.entries.len() - 1;
@@ -219,6 +229,8 @@ impl Batch {
         self.sealed_bytes()
             + self.entries.len() * size_of::<Entry>()
             + self.metadata_changes.len() * size_of::<MetadataChange>()
+            + self.auth_bytes
+            + self.quota_changes.len() * size_of::<QuotaChange>()
             + self.replaced_bytes
     }
 
@@ -325,6 +337,8 @@ impl Batch {
         self.entries
             .extend(next.entries.drain(..).map(|entry| Entry { end: entry.end + offset, ..entry }));
         self.metadata_changes.append(&mut next.metadata_changes);
+        self.auth_bytes += std::mem::take(&mut next.auth_bytes);
+        self.quota_changes.append(&mut next.quota_changes);
         self.applied = next.applied;
         self.revision = next.revision;
         self.key_hash = next.key_hash;
@@ -358,6 +372,8 @@ impl Batch {
         self.large_bytes = 0;
         self.entries.clear();
         self.metadata_changes.clear();
+        self.auth_bytes = 0;
+        self.quota_changes.clear();
         self.replaced.clear();
         self.replaced_bytes = 0;
     }

@@ -20,7 +20,7 @@ use super::effects::Row;
 use super::history::History;
 use super::lock::StoreLock;
 use super::range::ReadError;
-use super::sweep::VersionSet;
+use super::version_set::VersionSet;
 use crate::data::api::KvError;
 use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, unseal};
 use crate::engine::pointer::Stored;

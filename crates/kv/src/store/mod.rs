@@ -14,6 +14,7 @@
 pub(crate) mod apply;
 mod compare;
 mod copies;
+mod counts;
 mod digest;
 pub(crate) mod effects;
 pub(crate) mod hash;
@@ -22,11 +23,13 @@ mod leases;
 pub(crate) mod lock;
 pub(crate) mod memory;
 pub(crate) mod prefetch;
+mod quotas;
 pub(crate) mod range;
 pub(crate) mod rebuild;
 mod standby;
 pub(crate) mod sweep;
 pub(crate) mod value_cache;
+mod version_set;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -38,6 +41,7 @@ use crate::data::command::{Alarm, AlarmKind, MemberAttributes, REVISION_MAX};
 use crate::data::deferred::Pins;
 use crate::data::deletions::Deletions;
 use crate::data::interval::Interval;
+use crate::data::prefix_quota::Written;
 use crate::data::row::{ROW_CRC_BYTES, ROW_KEY_BYTES, Revision, RowView};
 use crate::data::standby::SourceReport;
 use crate::engine::Meta;
@@ -47,10 +51,12 @@ use crate::index::footprint;
 use crate::index::key_index::{Content, KeyIndex, VersionId};
 use crate::index::mvcc_index::MvccIndex;
 use crate::lease::Leases;
+use counts::RecentCounts;
 use digest::Digest;
 use effects::{Batch, MetadataChange};
 use hash::{CompactionHashes, Unhashed};
 use history::{History, Lookup};
+use quotas::QuotaTable;
 use value_cache::ValueCache;
 
 /// The revision of an empty store. The first change is revision 2, as in etcd.
@@ -86,6 +92,7 @@ pub(crate) struct Store {
     members: BTreeMap<u64, MemberAttributes>,
     leases: Leases,
     auth: Auth,
+    quota_table: QuotaTable,
     /// What the cluster remembers of its backups.
     pub(crate) lineage: Bytes,
     /// See [`Export::key_hash`](crate::Export::key_hash).
@@ -102,6 +109,7 @@ pub(crate) struct Store {
     /// The last batches of a store without an engine, kept while there are watchers.
     recent: VecDeque<Arc<Batch>>,
     hashes: CompactionHashes,
+    counts: RecentCounts,
     /// What a standby last learnt about its source. It is not persisted.
     pub(crate) source_report: Option<SourceReport>,
 }
@@ -170,6 +178,7 @@ impl Store {
             members: BTreeMap::new(),
             leases: Leases::default(),
             auth: Auth::default(),
+            quota_table: QuotaTable::default(),
             lineage: Bytes::new(),
             key_hash: 0,
             deletions: Deletions::default(),
@@ -179,6 +188,7 @@ impl Store {
             interest: Interest::default(),
             recent: VecDeque::new(),
             hashes: CompactionHashes::default(),
+            counts: RecentCounts::default(),
             source_report: None,
         }
     }
@@ -237,10 +247,12 @@ impl Store {
         self.bytes
     }
 
-    /// About how much memory the index and the leases take, in bytes. Unlike caches and buffers,
-    /// they grow with the data. The superseded values of a store without an engine do not count.
+    /// About how much memory the index, the leases, the users and the roles take, in bytes. Unlike
+    /// caches and buffers, they grow with the data. The superseded values of a store without an
+    /// engine do not count.
     pub(crate) fn index_bytes(&self) -> u64 {
-        self.keys.footprint() + self.leases.len() as u64 * footprint::LEASE_BYTES
+        let lease_bytes = self.leases.len() as u64 * footprint::LEASE_BYTES;
+        self.keys.footprint() + lease_bytes + self.auth.footprint()
     }
 
     pub(crate) fn alarms(&self) -> &BTreeSet<Alarm> {
@@ -378,11 +390,13 @@ impl Store {
         let out_of_line_bytes_min = self.out_of_line_bytes_min;
         self.has_out_of_line |= value.len() >= out_of_line_bytes_min;
         self.key_hash ^= version_id.revision.key_hash();
+        let quota_table = &mut self.quota_table;
         let Store { keys, cache, uncached_bytes, open, history, bytes, leases, interest, .. } =
             self;
-        let mut add_row = |row: &RowView<'_>| {
+        let mut add_row = |row: &RowView<'_>, old_bytes: Option<usize>| {
             let (crc, added) = open.push(version_id, row);
             changes.mix_row(version_id, crc);
+            quota_table.count(open, changes, key, || Written::put(key, value.len(), old_bytes));
             *bytes += added;
         };
         let cursor = match keys.find(key) {
@@ -390,7 +404,7 @@ impl Store {
             Err(cursor) => {
                 let lease = lease.unwrap_or_default();
                 let row = RowView { key, create: main, main, version: 1, value, lease };
-                add_row(&row);
+                add_row(&row, None);
                 leases.move_key(key, 0, lease);
                 let record = KeyIndex::sized(version_id, &row, value.len(), out_of_line_bytes_min);
                 keys.insert(cursor, record);
@@ -404,7 +418,7 @@ impl Store {
                 if was.tombstone { (main, 1) } else { (record.create(), record.version() + 1) };
             let lease = lease.unwrap_or(held);
             let row = RowView { key, create, main, version, value, lease };
-            add_row(&row);
+            add_row(&row, (!was.tombstone).then(|| record.value_bytes()));
             if held != lease {
                 leases.move_key(key, held, lease);
             }
@@ -434,7 +448,7 @@ impl Store {
     pub(crate) fn delete(&mut self, changes: &mut Changes, interval: Interval<'_>) -> i64 {
         let Some(bounds) = interval.bounds() else { return 0 };
         let (mut deleted, mut key_hash) = (0, self.key_hash);
-        let deletions = &mut self.deletions;
+        let (deletions, quota_table) = (&mut self.deletions, &mut self.quota_table);
         let Store { keys, cache, uncached_bytes, open, history, bytes, leases, interest, .. } =
             self;
         keys.for_each(bounds, |record| {
@@ -444,6 +458,8 @@ impl Store {
             let was = record.newest();
             let version_id = VersionId { revision: changes.next(), tombstone: true };
             let (was_out_of_line, lease) = (record.is_out_of_line(), record.lease());
+            let written = || Written::deletion(record.key(), record.value_bytes());
+            quota_table.count(open, changes, record.key(), written);
             let before = record.delete(version_id);
             let before = match was_out_of_line {
                 true => uncache(cache, was.revision, uncached_bytes),
@@ -477,6 +493,7 @@ impl Store {
         self.hashes.compacted(Unhashed { revision, before: self.compact_revision });
         self.compact_revision = revision;
         self.deletions.compact(revision);
+        self.quota_table.compact(&mut self.open, revision);
         self.pins.overtake();
         self.open.metadata_changes.push(MetadataChange::Compacted(revision));
     }
@@ -623,7 +640,7 @@ impl Store {
 
     pub(crate) fn change_auth(&mut self, row: AuthRow) {
         self.auth.apply_row(&row);
-        self.open.metadata_changes.push(MetadataChange::Auth(row));
+        self.open.push_auth(row);
     }
 
     /// Adds a stored row to a store that is being rebuilt. Rows must come in revision order, and
@@ -701,6 +718,7 @@ impl Store {
         self.auth = meta.auth.clone();
         (self.lineage, self.key_hash) = (meta.lineage.clone(), meta.key_hash);
         self.deletions = meta.deletions.clone();
+        self.restore_quotas(&meta.quotas);
         Ok(())
     }
 }

@@ -5,7 +5,6 @@
 //! the value log, and needs a snapshot of the engine only for rows whose pointers are not cached.
 //! `machine/slices.rs` joins the slices to a whole range.
 
-use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -146,21 +145,6 @@ impl Store {
         keys: impl Iterator<Item = &'k Bytes>,
     ) -> Result<Slice, EngineError> {
         Walk::new(self, range, at, SLICE_KEYS).over(keys.filter_map(|key| self.keys.get(key)))
-    }
-
-    /// Counts a part of the keys in the range's interval, whatever its limit and filters: from the
-    /// key `from` on, or else from the first. Also returns the key at which the next part begins.
-    pub(crate) fn count(
-        &self,
-        range: &RangeRequest,
-        at: Revision,
-        from: Option<&[u8]>,
-    ) -> (u64, Option<Bytes>) {
-        let Some((first, end)) = Interval::new(&range.key, &range.range_end).bounds() else {
-            return (0, None);
-        };
-        let (count, next) = self.keys.count((from.map_or(first, Bound::Included), end), at);
-        (count, next.map(Bytes::copy_from_slice))
     }
 }
 

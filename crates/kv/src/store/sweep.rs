@@ -6,14 +6,14 @@
 //! Invariants:
 //! 1. A key's rows are removed oldest first, so that no crash brings a deleted key back.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 
 use super::Store;
+use super::version_set::VersionSet;
 use crate::data::row::RowKey;
 use crate::engine::Meta;
-use crate::index::key_index::{VersionId, pack_sub, unpack};
 
 /// The keys visited at a time: few enough that readers hardly notice that the store is locked.
 const SLICE_KEYS: usize = 1024;
@@ -35,9 +35,6 @@ const WORDS_MIN: u64 = 1 << 16;
 /// square.
 const INDEX_BYTES_PER_WORD: u64 = 1536;
 
-/// The revisions in one word of a [`VersionSet`].
-const WORD_REVISIONS: i64 = u64::BITS as i64;
-
 /// A compaction whose rows are being removed.
 pub(crate) struct Sweep {
     revision: i64,
@@ -51,11 +48,6 @@ pub(crate) struct Sweep {
     /// The next rows to remove. The walk pauses until these and `forgotten` are removed.
     pending: VecDeque<RowKey>,
 }
-
-/// A set of versions, as a sparse bitmap. A word's key is its first main revision, and the packed
-/// sub-revision.
-#[derive(Default)]
-pub(super) struct VersionSet(BTreeMap<(i64, u32), u64>);
 
 enum Walk {
     Start,
@@ -137,7 +129,7 @@ impl Sweep {
         self.walk = next.map_or(Walk::Done, Walk::From);
         forgotten.into_iter().for_each(|version_id| self.forgotten.insert(version_id));
         let words_max = WORDS_MIN.max(store.index_bytes() / INDEX_BYTES_PER_WORD);
-        if matches!(self.walk, Walk::Done) || self.forgotten.0.len() as u64 >= words_max {
+        if matches!(self.walk, Walk::Done) || self.forgotten.words() >= words_max {
             self.refill();
         }
     }
@@ -149,62 +141,6 @@ impl Sweep {
             self.pending.extend(
                 oldest.iter().map(|version| RowKey::new(version.revision, version.tombstone)),
             );
-        }
-    }
-}
-
-impl VersionSet {
-    pub(super) fn insert(&mut self, version_id: VersionId) {
-        let (key, bit) = VersionSet::position(version_id);
-        *self.0.entry(key).or_default() |= bit;
-    }
-
-    pub(super) fn contains(&self, version_id: VersionId) -> bool {
-        let (key, bit) = VersionSet::position(version_id);
-        self.0.get(&key).is_some_and(|word| word & bit != 0)
-    }
-
-    fn position(version_id: VersionId) -> ((i64, u32), u64) {
-        let main = version_id.revision.main;
-        let bit = main.rem_euclid(WORD_REVISIONS);
-        ((main - bit, pack_sub(version_id)), 1 << bit)
-    }
-
-    /// Takes the versions of the oldest [`WORD_REVISIONS`] revisions, in order (invariant 1).
-    fn pop_oldest(&mut self) -> Option<Vec<VersionId>> {
-        let (&(first, _), mut versions) = (self.0.keys().next()?, Vec::new());
-        while let Some(entry) = self.0.first_entry().filter(|entry| entry.key().0 == first) {
-            let ((_, sub), word) = entry.remove_entry();
-            let bits = (0..WORD_REVISIONS).filter(|bit| word >> bit & 1 == 1);
-            versions.extend(bits.map(|bit| unpack(first + bit, sub)));
-        }
-        versions.sort_unstable_by_key(|version_id| version_id.revision);
-        Some(versions)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::collection::btree_map;
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::data::row::Revision;
-
-    proptest! {
-        #[test]
-        fn versions_leave_the_set_in_revision_order(
-            rows in btree_map((1i64..300, 0u32..4), any::<bool>(), 0..200),
-        ) {
-            let version_id = |((main, sub), tombstone)| VersionId {
-                revision: Revision { main, sub },
-                tombstone,
-            };
-            let sorted: Vec<_> = rows.into_iter().map(version_id).collect();
-            let mut set = VersionSet::default();
-            sorted.iter().rev().for_each(|version_id| set.insert(*version_id));
-            let popped: Vec<_> = std::iter::from_fn(|| set.pop_oldest()).flatten().collect();
-            prop_assert_eq!(popped, sorted);
         }
     }
 }

@@ -10,8 +10,9 @@ use bytes::{Bytes, BytesMut};
 use jangada_kv::auth::{Auth, AuthCommand, PasswordHash, Permission, PermissionKind};
 use jangada_kv::{
     Alarm, COMMAND_VERSION, Command, CommittedCommand, DeleteRangeRequest, HashKv, Lease,
-    LeaseCommand, MemberAttributes, Options, PutRequest, RangeRequest, Reply, Restoration,
-    RestoreError, RestoreState, StepResult, ValueLogOptions, WriteHandle,
+    LeaseCommand, MemberAttributes, Options, PrefixQuota, PutRequest, QuotaCommand, QuotaLimits,
+    RangeRequest, Reply, Restoration, RestoreError, RestoreState, StepResult, ValueLogOptions,
+    WriteHandle,
 };
 
 use disk::Disk;
@@ -51,6 +52,7 @@ pub(crate) struct Content {
     pub(crate) alarms: Vec<Alarm>,
     pub(crate) leases: Vec<(Lease, Vec<Bytes>)>,
     pub(crate) auth: Auth,
+    pub(crate) quotas: Vec<PrefixQuota>,
     pub(crate) hashes: Vec<HashKv>,
 }
 
@@ -148,6 +150,7 @@ impl Subject {
                     }
                 }
                 _ if self.roll(3) == 0 => self.change_auth(),
+                _ if self.dice.is_multiple_of(4) => self.toggle_quota(&key),
                 _ => {
                     let id = self.roll(5);
                     let client_urls = vec![format!("http://{}:2379", self.dice % 9)];
@@ -183,6 +186,16 @@ impl Subject {
             }
         };
         self.apply(&command);
+    }
+
+    /// Sets or deletes a quota that no write reaches, for a prefix of `key`.
+    fn toggle_quota(&mut self, key: &str) {
+        let prefix = Bytes::copy_from_slice(&key.as_bytes()[..3 + key.len() % 2 * 2]);
+        let exists = self.machine.reader().read().quotas().iter().any(|one| one.prefix == prefix);
+        self.apply(&Command::Quota(match exists {
+            true => QuotaCommand::Delete(prefix),
+            false => QuotaCommand::Set(prefix, QuotaLimits { bytes: 1 << 40, keys: 1000 }),
+        }));
     }
 
     fn change_auth(&mut self) {
@@ -257,6 +270,7 @@ impl Subject {
                 })
                 .collect(),
             auth: guard.auth().clone(),
+            quotas: guard.quotas().to_vec(),
             hashes,
         }
     }

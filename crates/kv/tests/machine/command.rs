@@ -4,8 +4,8 @@ use bytes::{Bytes, BytesMut};
 use jangada_kv::{
     AlarmAction, AlarmKind, COMMAND_VERSION, Command, Compare, CompareResult, CompareTarget,
     DecodeError, DeleteRangeRequest, KeyChange, LeaseCommand, LeaseUid, MemberAttributes, PutFlags,
-    PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, SourceReport, StandbyCommand,
-    TXN_DEPTH_MAX, TxnRequest, encode_put, put_bytes_max,
+    PutRequest, QuotaCommand, QuotaLimits, RangeRequest, RequestOp, SortOrder, SortTarget,
+    SourceReport, StandbyCommand, TXN_DEPTH_MAX, TxnRequest, encode_put, put_bytes_max,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -142,6 +142,10 @@ fn command() -> impl Strategy<Value = Command> {
             Command::Reserved(Command::Lease(jangada_kv::LeaseCommand::Grant { id, ttl }).into())
         }),
         any::<(u64, u64)>().prop_map(|(amount, limit)| Command::BumpRevision { amount, limit }),
+        any::<(Vec<u8>, u64, u64)>().prop_map(|(prefix, bytes, keys)| {
+            Command::Quota(QuotaCommand::Set(prefix.into(), QuotaLimits { bytes, keys }))
+        }),
+        any::<Vec<u8>>().prop_map(|prefix| Command::Quota(QuotaCommand::Delete(prefix.into()))),
         lease().prop_map(Command::Lease),
         standby().prop_map(Command::Standby),
     ]

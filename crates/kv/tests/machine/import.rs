@@ -1,8 +1,11 @@
 //! Filling a new engine with etcd's rows.
 
 use bytes::Bytes;
-use jangada_kv::{Import, ImportError, ImportMetadata, Options, RangeRequest, WriteHandle};
+use jangada_kv::{
+    Import, ImportError, ImportMetadata, Options, QuotaLimits, RangeRequest, WriteHandle,
+};
 
+use crate::harness::Subject;
 use crate::harness::disk::Disk;
 
 fn row_key(main: i64, sub: u64, tombstone: bool) -> Vec<u8> {
@@ -87,4 +90,23 @@ fn import_rejects_an_existing_store() {
     import.finish(rest()).expect("memory can be written");
     let again = Import::begin(file.storage());
     assert_eq!(again.err(), Some(ImportError::Exists));
+}
+
+#[test]
+fn an_imported_quota_is_counted_once_and_then_stored() {
+    let disk = Disk::default();
+    let mut import = Import::begin(disk.storage()).expect("memory can be written");
+    import.row(&row_key(2, 0, false), &message(b'a', 2, 0)).expect("it is one");
+    import.row(&row_key(3, 0, false), &message(b'b', 3, 0)).expect("it is one");
+    let quotas = vec![("a".into(), QuotaLimits { bytes: 0, keys: 5 })];
+    import.finish(ImportMetadata { quotas, ..rest() }).expect("memory can be written");
+
+    let mut subject = Subject::open(Some(&disk));
+    subject.delete("a");
+    subject.put("a1", b"");
+    subject.put("a2", b"");
+    subject.settle();
+    let quotas = subject.content().quotas;
+    assert_eq!((quotas[0].keys(), quotas[0].limits.keys), (2, 5));
+    assert_eq!(Subject::open(Some(&disk.crashed())).content().quotas, quotas);
 }

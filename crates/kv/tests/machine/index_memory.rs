@@ -1,6 +1,7 @@
 //! The memory of the index, and its limit.
 
-use jangada_kv::{EngineError, Options, RestoreError, WriteHandle};
+use jangada_kv::auth::{AuthCommand, PasswordHash, Permission, PermissionKind};
+use jangada_kv::{Command, EngineError, Options, RestoreError, WriteHandle};
 
 use crate::harness::disk::Disk;
 use crate::harness::{OPTIONS, Subject};
@@ -68,4 +69,32 @@ fn a_snapshot_that_does_not_fit_beside_the_present_index_fails_with_what_both_ne
             EngineError::OutOfMemory { needed_bytes: 2 * bytes, available_bytes: index_bytes_max };
         assert_eq!(receiver.try_finish(&mut restoration), Err(RestoreError::Engine(error)));
     }
+}
+
+#[test]
+fn a_large_role_takes_its_memory_once_for_all_its_users_and_that_counts() {
+    let mut subject = Subject::open(None);
+    let role = || "shared".to_owned();
+    let taken = allocation_counter::measure(|| {
+        subject.apply(&Command::Auth(AuthCommand::RoleAdd { role: role() }));
+        for number in 0..200 {
+            let (kind, key) = (PermissionKind::ReadWrite, key(number).into());
+            let permission = Permission { kind, key, range_end: "".into() };
+            let grant = AuthCommand::RoleGrantPermission { role: role(), permission };
+            subject.apply(&Command::Auth(grant));
+        }
+        for name in (0..1000).map(|number| format!("user {number}")) {
+            let password = PasswordHash::default();
+            let add = AuthCommand::UserAdd { name: name.clone(), password, no_password: true };
+            subject.apply(&Command::Auth(add));
+            subject.apply(&Command::Auth(AuthCommand::UserGrantRole { name, role: role() }));
+        }
+        subject.payloads = Vec::new();
+    });
+    let (taken, counted) = (taken.bytes_current.unsigned_abs(), index_bytes(&subject));
+    assert!(taken < 2 << 20 && (taken / 2..2 * taken).contains(&counted), "{taken}, {counted}");
+
+    subject.apply(&Command::Auth(AuthCommand::RoleDelete { role: role() }));
+    assert!(subject.content().auth.users().values().all(|user| user.roles.is_empty()));
+    assert!(index_bytes(&subject) < counted * 3 / 4);
 }

@@ -10,6 +10,7 @@ mod auth_checks;
 mod command;
 mod deferred;
 mod leases;
+mod quotas;
 mod rules;
 mod slices;
 mod standby;

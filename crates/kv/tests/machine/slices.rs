@@ -219,3 +219,32 @@ fn a_compaction_between_slices_ends_the_read() {
     subject.apply(&Command::Compact { revision, physical: false }).expect("it is not refused");
     assert_eq!(slices.next(&reader), Err(KvError::Compacted));
 }
+
+#[test]
+fn the_pages_of_an_old_revision_are_counted_right_without_visiting_all_keys_for_each() {
+    const MANY: usize = 40_000;
+    let mut subject = Subject::new(None);
+    (KEYS..MANY).filter(|at| at % 50 != 0).for_each(|at| subject.put(at, 0));
+    let revision = subject.machine.reader().read().revision();
+    (KEYS..MANY).step_by(50).for_each(|at| subject.put(at, 0));
+    let reader = subject.machine.reader();
+    let total = reader.range(&RangeRequest { revision, ..all() }).1.expect("it is read").count;
+
+    for sort_order in [SortOrder::None, SortOrder::Descend] {
+        let mut range = RangeRequest { revision, limit: 500, sort_order, ..all() };
+        let (mut remaining, visited) = (total, jangada_kv::visited_records());
+        while remaining > 0 {
+            let page = reader.range(&range).1.expect("it is read");
+            assert_eq!(page.count, remaining);
+            remaining -= page.kvs.len() as i64;
+            let last = page.kvs.last().expect("keys remain").key.clone();
+            match sort_order {
+                SortOrder::Descend => range.range_end = last,
+                _ => range.key = [&last[..], b"\0"].concat().into(),
+            }
+        }
+        // Counting all remaining keys for each page would visit each key 40 times.
+        let visits = jangada_kv::visited_records() - visited;
+        assert!(visits < 6 * MANY as u64, "{visits} visits");
+    }
+}

@@ -3,10 +3,11 @@
 use jangada_etcd::bolt::{Item, Reader, Source, WalkError};
 use jangada_etcd::etcd_file::AuthReader;
 use jangada_etcd::etcd_file::buckets::{
-    AUTH, CONSISTENT_INDEX, FINISHED, KEY, LEASE, LINEAGE, LeaseRow, META, ROLES, SCHEDULED, USERS,
-    revision_of,
+    AUTH, CONSISTENT_INDEX, FINISHED, KEY, LEASE, LINEAGE, LeaseRow, META, QUOTAS, ROLES,
+    SCHEDULED, USERS, revision_of,
 };
-use jangada_kv::{Import, ImportMetadata};
+use jangada_etcd::proto::jangadapb;
+use jangada_kv::{Import, ImportMetadata, QuotaLimits};
 use jangada_ops::backup::Lineage;
 use prost::Message;
 
@@ -44,6 +45,7 @@ pub fn import_rows(
                 }
                 META if key == LINEAGE => lineage = Lineage::decode(value)?,
                 LEASE => metadata.leases.push(lease(key, value)?),
+                QUOTAS => metadata.quotas.push((key.to_vec().into(), quota_limits(value)?)),
                 AUTH => auth.setting(key, value)?,
                 ROLES => auth.role(value)?,
                 USERS => auth.user(value)?,
@@ -70,4 +72,12 @@ fn lease(key: &[u8], value: &[u8]) -> Result<(i64, i64, i64), SnapshotFileError>
         return Err(bad("a lease's key is not its ID"));
     }
     Ok((id, ttl, remaining))
+}
+
+fn quota_limits(value: &[u8]) -> Result<QuotaLimits, SnapshotFileError> {
+    let limits = jangadapb::QuotaLimits::decode(value).map_err(|_| SnapshotFileError::Entry {
+        bucket: "jangadaQuotas",
+        problem: "malformed quota".to_owned(),
+    })?;
+    Ok(QuotaLimits { bytes: limits.bytes, keys: limits.keys })
 }

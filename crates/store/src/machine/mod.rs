@@ -15,6 +15,7 @@ use jangada::raw::{
     SnapshotView, StateMachine,
 };
 use jangada_entry::EntryType;
+use jangada_kv::auth::AuthCommand;
 use jangada_kv::{
     Command, CommittedCommand, LeaseCommand, PrefetchPlan, ReadHandle, Reply, RequestOp,
     StandbyCommand, TxnRequest, WriteHandle,
@@ -185,7 +186,7 @@ impl StateMachine for KvMachine {
     }
 
     /// Whether the command is accepted while disk space or memory is low. All are, except those
-    /// that add data: puts, lease grants and a standby's replays.
+    /// that add data: puts, lease grants, a standby's replays, and new users, roles and grants.
     fn is_essential(&self, version: u16, command: &[u8]) -> bool {
         let command = match Command::decode(&Bytes::copy_from_slice(command), version) {
             Ok(Command::Authenticated(_, command)) => *command,
@@ -195,6 +196,12 @@ impl StateMachine for KvMachine {
         match command {
             Command::Put(_) | Command::Lease(LeaseCommand::Grant { .. }) => false,
             Command::Standby(StandbyCommand::Replay { .. }) => false,
+            Command::Auth(
+                AuthCommand::UserAdd { .. }
+                | AuthCommand::UserGrantRole { .. }
+                | AuthCommand::RoleAdd { .. }
+                | AuthCommand::RoleGrantPermission { .. },
+            ) => false,
             // The reserve is part of the quota, and not of the disk or the memory.
             Command::Reserved(command) => jangada_kv::cost(&command) == 0,
             Command::Txn(transaction) => !contains_put(&transaction),

@@ -1,6 +1,7 @@
-//! The metrics of the store: operations, sizes, watches, leases and alarms.
+//! The metrics of the store: operations, sizes, watches, leases, quotas and alarms.
 
 mod leases;
+mod quotas;
 
 use std::time::Duration;
 
@@ -165,6 +166,7 @@ fn expose_store(exposition: &mut Exposition, api: &impl MemberApi) {
     expose_watches(exposition, api);
     expose_alarms(exposition, api, alarms);
     expose_standby(exposition, api);
+    quotas::expose(exposition, api.store());
 }
 
 /// A standby cannot see its source, so it knows its lag only from the reports of `jangada migrate`.

@@ -4,14 +4,15 @@
 //! fields keep the names and the order of the `.proto` file, 64-bit numbers and enums are plain
 //! numbers, and zeros are omitted. Scripts match this text with `grep`, so the order matters too.
 
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 use std::sync::LazyLock;
 
 use jangada_etcd::proto::{self, etcdserverpb as pb};
 use prost_reflect::{DescriptorPool, DynamicMessage, Value};
 
 use super::{Encoded, Header, Health, Report, encoded, message_of};
-use crate::output::base64;
+use crate::client::pages::Pages;
+use crate::output::{self, base64};
 
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(proto::DESCRIPTORS).expect("the committed descriptors are complete")
@@ -39,6 +40,54 @@ impl Json<'_> {
         json.write(self.out)?;
         writeln!(self.out)
     }
+}
+
+/// Prints the pages of a range as one object, which is that of [`Report::Get`].
+#[derive(Default)]
+pub(in crate::etcdctl) struct JsonPages {
+    has_header: bool,
+    has_keys: bool,
+}
+
+impl JsonPages {
+    pub(in crate::etcdctl) fn print(
+        &mut self,
+        page: &pb::RangeResponse,
+        pages: &Pages,
+    ) -> io::Result<()> {
+        let out = &mut BufWriter::new(output::stdout());
+        if !std::mem::replace(&mut self.has_header, true) {
+            out.write_all(br#"{"header":"#)?;
+            after_header(page.header, []).write(out)?;
+        }
+
+        for kv in &page.kvs {
+            let has_keys = std::mem::replace(&mut self.has_keys, true);
+            out.write_all(if has_keys { b"," } else { br#","kvs":["# })?;
+            write!(out, r#"{{"key":"{}""#, base64(&kv.key))?;
+            write_number(out, "create_revision", kv.create_revision)?;
+            write_number(out, "mod_revision", kv.mod_revision)?;
+            write_number(out, "version", kv.version)?;
+            if !kv.value.is_empty() {
+                write!(out, r#","value":"{}""#, base64(&kv.value))?;
+            }
+            write_number(out, "lease", kv.lease)?;
+            out.write_all(b"}")?;
+        }
+
+        if pages.is_done() {
+            out.write_all(if self.has_keys { b"]" } else { b"" })?;
+            out.write_all(if page.more { br#","more":true"# } else { b"" })?;
+            write_number(out, "count", page.count)?;
+            out.write_all(b"}\n")?;
+        }
+        out.flush()
+    }
+}
+
+/// Writes a further field of an object, unless it is zero.
+fn write_number(out: &mut impl Write, name: &str, number: i64) -> io::Result<()> {
+    if number == 0 { Ok(()) } else { write!(out, r#","{name}":{number}"#) }
 }
 
 /// JSON whose objects keep their order.

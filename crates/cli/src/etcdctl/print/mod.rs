@@ -19,6 +19,7 @@ use prost::Message;
 use super::exit::{BAD_FEATURE, Exit};
 use super::syntax::{Flag, Kind};
 use crate::output;
+pub(super) use json::JsonPages;
 
 pub(super) const WRITE_OUT: Flag =
     Flag::new("write-out", Kind::Text, "simple, json, fields, table or protobuf")
