@@ -264,8 +264,8 @@ pub mod standby_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Carries out a step, if the cluster is a standby, and returns the state afterwards. Needs
-        /// the role root. Every step may be repeated.
+        /// Carries out a step, if the cluster is a standby, and returns the state afterwards. Needs the
+        /// role root. Every step may be repeated.
         pub async fn step(
             &mut self,
             request: impl tonic::IntoRequest<super::StepRequest>,

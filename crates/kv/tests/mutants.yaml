@@ -83,13 +83,15 @@ mutants:
   slow: true
   edits:
   - file: crates/kv/src/store/apply.rs
-    before: self.check_branch(&txn, &mut path.iter(), Check::Puts)?;
+    before: let path = self.check_txn(&txn)?;
     after: |
-      let refused = self.check_branch(&txn, &mut path.iter(), Check::Puts);
-      if refused.is_err() {
-          self.run(changes, reads, txn, &mut path.into_iter());
-          return refused.map(|()| TxnResponse::default());
+      let checked = self.check_txn(&txn);
+      if checked.is_err() {
+          let mut path = Vec::new();
+          let _ = self.choose(&txn, &mut path);
+          self.run(changes, reads, txn.clone(), &mut path.into_iter());
       }
+      let path = checked?;
 
 - name: revision_falls_after_a_compaction
   bug: The revision is taken from the rows that a compaction has left
