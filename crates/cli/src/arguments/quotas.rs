@@ -52,6 +52,6 @@ Example:
 fn size(text: &str) -> Result<u64, String> {
     match Value::parse(Kind::Size { min: 1, max: i64::MAX }, text) {
         Ok(Value::Integer(bytes)) => Ok(bytes.unsigned_abs()),
-        _ => Err("write a size above zero, such as 4096, 500MiB or 2GB".to_owned()),
+        _ => Err("write a size above zero and below 8 EiB, such as 4096, 500MiB or 2GB".to_owned()),
     }
 }

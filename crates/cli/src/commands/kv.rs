@@ -15,7 +15,7 @@ use jangada_etcd::proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
 use crate::arguments::{self, Compact, Consistency, Del, Format, Get, Order, Put, SortBy};
-use crate::client::pages::Pages;
+use crate::client::pages::{self, Page};
 use crate::client::{Channel, Client};
 use crate::failure::Failure;
 use crate::output::{self, KEY_HEADING};
@@ -47,27 +47,27 @@ pub(crate) fn put(options: &arguments::Client, put: &Put) -> Result<(), Failure>
 }
 
 pub(crate) fn get(options: &arguments::Client, get: &Get) -> Result<(), Failure> {
-    let mut pages = Pages::of(range_request(get)?);
+    let range = range_request(get)?;
     let mut client = Client::new(options);
+    let request = |request: RangeRequest| {
+        client.renew_deadline();
+        Client::block_on(client.read(async |channel| {
+            Ok(kv_client(channel).range(request.clone()).await?.into_inner())
+        }))
+    };
     let mut out = BufWriter::new(output::stdout());
     // A table needs the widths of all its rows.
     let mut rows = Vec::new();
-    let mut is_first = true;
-    while let Some(request) = pages.next_request() {
-        client.renew_deadline();
-        let mut page = Client::block_on(client.read(async |channel| {
-            Ok(kv_client(channel).range(request.clone()).await?.into_inner())
-        }))?;
-        pages.advance(&mut page);
+    pages::print_each(range, request, |page| {
+        let response = &page.response;
         match options.output.unwrap_or(Format::Simple) {
-            Format::Simple => print_range(&mut out, get, &page)?,
-            Format::Json => print_json_page(&mut out, &page, is_first, &pages)?,
-            Format::Table if get.count_only => rows.push(vec![page.count.to_string()]),
-            Format::Table => rows.extend(page.kvs.iter().map(output::key_row)),
+            Format::Simple => print_range(&mut out, get, response)?,
+            Format::Json => print_json_page(&mut out, &page)?,
+            Format::Table if get.count_only => rows.push(vec![response.count.to_string()]),
+            Format::Table => rows.extend(response.kvs.iter().map(output::key_row)),
         }
-        out.flush()?;
-        is_first = false;
-    }
+        Ok(out.flush()?)
+    })?;
     if options.output == Some(Format::Table) {
         output::print_table(if get.count_only { &["count"] } else { KEY_HEADING }, &rows)?;
     }
@@ -75,12 +75,8 @@ pub(crate) fn get(options: &arguments::Client, get: &Get) -> Result<(), Failure>
 }
 
 /// Prints a page's part of what [`range_json`] returns for the whole response.
-fn print_json_page(
-    out: &mut impl Write,
-    page: &RangeResponse,
-    is_first: bool,
-    pages: &Pages,
-) -> io::Result<()> {
+fn print_json_page(out: &mut impl Write, page: &Page) -> io::Result<()> {
+    let &Page { response: ref page, is_first, is_last } = page;
     if is_first {
         let header = output::header_json(page.header);
         write!(out, r#"{{"count":{},"header":{header},"kvs":["#, page.count)?;
@@ -89,7 +85,7 @@ fn print_json_page(
         out.write_all(if is_first && place == 0 { b"" } else { b"," })?;
         serde_json::to_writer(&mut *out, &output::key_value_json(kv))?;
     }
-    match (pages.is_done(), page.more) {
+    match (is_last, page.more) {
         (false, _) => Ok(()),
         (true, false) => writeln!(out, "]}}"),
         (true, true) => writeln!(out, r#"],"more":true}}"#),

@@ -47,7 +47,7 @@ fn print(options: &arguments::Client, quotas: &[pb::PrefixQuota]) -> Result<(), 
         }
         Format::Table => {
             let rows: Vec<_> = quotas.iter().map(|quota| row(quota, bytes_text)).collect();
-            let heading = ["prefix", "bytes", "of history", "limit", "keys", "limit"];
+            let heading = ["prefix", "bytes", "of history", "byte limit", "keys", "key limit"];
             output::print_table(&heading, &rows)?;
         }
         Format::Simple => {

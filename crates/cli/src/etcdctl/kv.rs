@@ -17,7 +17,7 @@ use super::print::{Format, JsonPages, Report};
 use super::session::Session;
 use super::syntax::{Command, Flag, Kind, Line};
 use crate::client::Client;
-use crate::client::pages::Pages;
+use crate::client::pages;
 use crate::commands::kv::{VALUE_BYTES_MAX, bytes_of, range};
 use crate::go;
 use crate::output;
@@ -137,17 +137,15 @@ fn get(line: &Line) -> Result<(), Exit> {
         return check_flags().and_then(|()| print(&response));
     }
 
-    let (mut pages, mut json) = (Pages::of(request), JsonPages::default());
-    while let Some(request) = pages.next_request() {
-        let mut page = session.call(Method::Range, request)?;
+    let (reader, mut json) = (session.clone(), JsonPages::default());
+    let call = move |request| reader.call(Method::Range, request);
+    pages::print_each(request, call, |page| {
         check_flags()?;
-        pages.advance(&mut page);
         match format {
-            Format::Json => json.print(&page, &pages)?,
-            _ => print(&page)?,
+            Format::Json => Ok(json.print(&page)?),
+            _ => print(&page.response),
         }
-    }
-    Ok(())
+    })
 }
 
 /// Merges the messages of a stream into one response, as protobuf merges messages.

@@ -11,7 +11,7 @@ use jangada_etcd::proto::{self, etcdserverpb as pb};
 use prost_reflect::{DescriptorPool, DynamicMessage, Value};
 
 use super::{Encoded, Header, Health, Report, encoded, message_of};
-use crate::client::pages::Pages;
+use crate::client::pages::Page;
 use crate::output::{self, base64};
 
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
@@ -45,18 +45,14 @@ impl Json<'_> {
 /// Prints the pages of a range as one object, which is that of [`Report::Get`].
 #[derive(Default)]
 pub(in crate::etcdctl) struct JsonPages {
-    has_header: bool,
     has_keys: bool,
 }
 
 impl JsonPages {
-    pub(in crate::etcdctl) fn print(
-        &mut self,
-        page: &pb::RangeResponse,
-        pages: &Pages,
-    ) -> io::Result<()> {
+    pub(in crate::etcdctl) fn print(&mut self, page: &Page) -> io::Result<()> {
+        let &Page { response: ref page, is_first, is_last } = page;
         let out = &mut BufWriter::new(output::stdout());
-        if !std::mem::replace(&mut self.has_header, true) {
+        if is_first {
             out.write_all(br#"{"header":"#)?;
             after_header(page.header, []).write(out)?;
         }
@@ -75,7 +71,7 @@ impl JsonPages {
             out.write_all(b"}")?;
         }
 
-        if pages.is_done() {
+        if is_last {
             out.write_all(if self.has_keys { b"]" } else { b"" })?;
             out.write_all(if page.more { br#","more":true"# } else { b"" })?;
             write_number(out, "count", page.count)?;
