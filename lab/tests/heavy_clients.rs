@@ -92,7 +92,7 @@ fn slow_readers_delay_no_list_and_no_snapshot_from_their_address() {
 fn when_slow_readers_have_all_memory_small_lists_pass_and_a_large_one_displaces_them() {
     run(LIMIT, async {
         let mut target = Target::with_client_memory(32 << 20).await;
-        // A response holds keys and short values. Long ones count only until the engine has them.
+        // A sorted response holds keys and short values. Long ones soon move to the engine.
         for txn in 0..240 {
             let put = |number| {
                 let (key, value) =
@@ -104,11 +104,13 @@ fn when_slow_readers_have_all_memory_small_lists_pass_and_a_large_one_displaces_
             target.client.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
         }
         target.client.put_key("small/a", "1").await.unwrap();
-        let mut slow = slow_reader(&target, RANGE, &list("big")).await;
+        let sort_target = pb::range_request::SortTarget::Mod.into();
+        let sorted = pb::RangeRequest { sort_target, ..list("big") };
+        let mut slow = slow_reader(&target, RANGE, &sorted).await;
         assert_eq!(target.client.range(list("small")).await.unwrap().kvs.len(), 1);
         assert_eq!(limits_that_acted(&target).await, [""; 0]);
 
-        let mut large = slow_reader(&target, RANGE, &list("big")).await;
+        let mut large = slow_reader(&target, RANGE, &sorted).await;
         assert!(slow.until(|_| false).await.is_none(), "the first reader stays connected");
         large.open_windows().await;
         large.until(|frame| frame.has_field("grpc-status=0")).await.unwrap();

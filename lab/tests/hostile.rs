@@ -34,11 +34,6 @@ const OPEN_WEBSOCKET: &str = "GET /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nConn
                               Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                               Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
-fn large_json() -> String {
-    let operation = r#"{"request_range":{"key":"YQ==","range_end":"Yg==","limit":"1"}}"#;
-    format!(r#"{{"success":[{}]}}"#, [operation; 20_000].join(","))
-}
-
 async fn enable_auth(http: &mut Http) {
     for (path, body) in [
         ("/v3/auth/user/add", r#"{"name":"root","password":"r"}"#),
@@ -135,7 +130,7 @@ fn json_is_not_translated_for_a_client_without_credentials() {
             let refused = refused.expect("the member answers");
             assert!(refused.has_field(&format!("grpc-status={code}")), "{refused:?}");
         }
-        let large = format!("{{{}", large_json());
+        let large = format!(r#"{{"success":[{{"request_put":{{"value":"{}"#, "A".repeat(1 << 20));
         let known = http.post("/v3/auth/authenticate", r#"{"name":"root","password":"r"}"#).await;
         let known = known.json()["token"].as_str().expect("there is a token").to_owned();
         for (body, token, code, message) in [
@@ -569,7 +564,8 @@ mod nightly {
         run(LIMIT, async {
             let mut target = Target::start().await;
             let mut attackers = [target.http().await, target.http().await];
-            let body = large_json();
+            let operation = r#"{"request_range":{"key":"YQ==","range_end":"Yg==","limit":"1"}}"#;
+            let body = format!(r#"{{"success":[{}]}}"#, [operation; 20_000].join(","));
             let attack = async {
                 for _ in 0..10 {
                     for attacker in &mut attackers {
