@@ -110,7 +110,7 @@ fn when_slow_readers_have_all_memory_small_lists_pass_and_a_large_one_displaces_
         assert_eq!(target.client.range(list("small")).await.unwrap().kvs.len(), 1);
         assert_eq!(limits_that_acted(&target).await, [""; 0]);
 
-        let mut large = slow_reader(&target, RANGE, &sorted).await;
+        let mut large = slow_reader(&target, RANGE, &list("big")).await;
         assert!(slow.until(|_| false).await.is_none(), "the first reader stays connected");
         large.open_windows().await;
         large.until(|frame| frame.has_field("grpc-status=0")).await.unwrap();
