@@ -101,6 +101,7 @@ jobs:
           - fuzz
           - operator
           - instructions
+          - width
           # not here: gigabytes, which needs more disk than a runner has
           - sqlite
           - peers

@@ -181,6 +181,28 @@ fn bench_watch_caches_reads_beside_writers_with_and_without_notifications() {
 }
 
 /// Runs `bench groups` with a small load, and checks that it removes its data.
+#[test]
+fn bench_width_measures_each_operation_at_both_sizes() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))
+        .args(["bench", "width", "--size=100", "--interfaces=json,library", "-o", "json"])
+        .args(["--base-port", &free_base_port().to_string(), "--dir"])
+        .arg(folder.path())
+        .output()
+        .unwrap();
+
+    // The exit status depends on what other tests write to the same disk.
+    let progress = String::from_utf8_lossy(&output.stderr);
+    let report: Value = serde_json::from_slice(&output.stdout).expect(&progress);
+    let rows = report["rows"].as_array().unwrap();
+    for (interface, operation) in [("json", "put"), ("library", "propose")] {
+        let is_it = |row: &&Value| row["interface"] == interface && row["operation"] == operation;
+        let costs = &rows.iter().find(is_it).expect(operation)["jangada"];
+        assert!(costs[0]["cpu_us"].as_u64() > Some(0) && costs[1]["cpu_us"].is_u64(), "{report}");
+    }
+    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+}
+
 fn bench_groups(words: &[&str]) -> std::process::Output {
     let folder = tempfile::tempdir().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_jangada-lab"))

@@ -40,6 +40,7 @@ mod renewal;
 mod runtime;
 pub mod status;
 pub mod watch;
+mod width;
 mod writers;
 mod zookeeper;
 

@@ -135,7 +135,7 @@ fn key(number: u64) -> Bytes {
 }
 
 /// Sets or deletes one of three nested quotas. No write reaches their limits, but their usage is
-/// part of the running hash, so members must count alike through compactions, crashes and snapshots.
+/// part of the running hash, so members must count alike after compactions, crashes and snapshots.
 fn toggled_quota(reader: &ReadHandle, revision: i64) -> Command {
     let prefix = Bytes::from(["key-", "key-0", "key-03"][revision as usize % 3]);
     let exists = reader.read().quotas().iter().any(|quota| quota.prefix == prefix);

@@ -22,6 +22,7 @@ mod table;
 mod targets;
 mod watch;
 mod watch_caches;
+mod width;
 mod zookeeper;
 
 use std::path::Path;
@@ -121,6 +122,7 @@ impl Bench {
             BenchCommand::IdleWatchers(options) => idle_watchers::run(line, options),
             BenchCommand::Groups(options) => groups::run(line, options),
             BenchCommand::GroupsHost(options) => groups::run_host(options),
+            BenchCommand::Width(options) => width::run(line, options),
             BenchCommand::Zookeeper(options) => zookeeper::run(line, options),
         }
     }

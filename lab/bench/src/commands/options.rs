@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 
+use super::width::Width;
 use crate::failover::Fault;
 
 /// The commands of `bench`.
@@ -292,6 +293,18 @@ The script must exec the JVM, as ZooKeeper's own does. It inherits the
 environment, in which ZK_JVM is -Xmx1000m unless you set it. The zkServer.sh of
 Jangada's test suites takes the options of the JVM from that variable.")]
     Zookeeper(Zookeeper),
+    /// Measure each operation of each interface, at two sizes.
+    #[command(after_help = "\
+Examples:
+  jangada bench width
+  jangada bench width --interfaces grpc,json --etcd /opt/etcd/etcd
+  jangada bench width --size 1000 --output json
+
+The table is for ten times --size, and its growth is that of the CPU time. The
+stall is the slowest of another client's small writes. The exit status is 1 if
+ten times the work takes Jangada more than 13 times the memory or the written
+bytes. Times never fail the command. It needs Linux.")]
+    Width(Width),
 }
 
 /// Options of `bench zookeeper`.

@@ -1,7 +1,7 @@
 //! As much of ZooKeeper's client protocol as the loads need, with pipelining.
 //!
-//! The client sends no pings and sets no watches, so each frame from a member is the reply to the
-//! oldest open request. It checks the xid and the error code of each reply, and skips the body.
+//! The client sends no pings and skips events, so each other frame from a member is the reply to
+//! the oldest open request. It checks the xid and the error code of each reply, and skips the body.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -23,15 +23,18 @@ const VALUE: [u8; 256] = [b'v'; 256];
 const SESSION_TIMEOUT_MS: i32 = 40_000;
 /// The free space for each read from the socket, which holds the replies to a full pipeline.
 const READ_BYTES: usize = 128 << 10;
-/// The longest reply that is accepted. Those of the loads have less than 400 bytes.
-const REPLY_BYTES_MAX: usize = 4096;
+/// The longest reply that is accepted. A list of children may have megabytes.
+const REPLY_BYTES_MAX: usize = 64 << 20;
+const EVENT_XID: i32 = -1;
 const PERMISSIONS_ALL: i32 = 31;
 const ANY_VERSION: i32 = -1;
 const PERSISTENT: i32 = 0;
+const EPHEMERAL: i32 = 1;
+const PERSISTENT_RECURSIVE: i32 = 1;
 
 /// Why a request has not succeeded.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ClientError {
+pub(crate) enum ClientError {
     #[error("a connection has failed: {0}")]
     Disconnected(#[from] io::Error),
     #[error("a request has failed with the error code {0}")]
@@ -44,25 +47,53 @@ pub(super) enum ClientError {
     Malformed,
 }
 
-/// An operation, with its code in the protocol.
 #[derive(Clone, Copy)]
-pub(super) enum Operation {
-    Create = 1,
-    GetData = 4,
-    SetData = 5,
+pub(crate) enum Operation {
+    Create,
+    CreateEphemeral,
+    Delete,
+    WatchedExists,
+    GetData,
+    SetData,
+    GetAcl,
+    GetChildren,
+    Sync,
+    /// Adds a persistent, recursive watch.
+    WatchTree,
+    CloseSession,
+}
+
+impl Operation {
+    /// Its code in the protocol.
+    fn code(self) -> i32 {
+        match self {
+            Operation::Create | Operation::CreateEphemeral => 1,
+            Operation::Delete => 2,
+            Operation::WatchedExists => 3,
+            Operation::GetData => 4,
+            Operation::SetData => 5,
+            Operation::GetAcl => 6,
+            Operation::GetChildren => 8,
+            Operation::Sync => 9,
+            Operation::WatchTree => 106,
+            Operation::CloseSession => -11,
+        }
+    }
 }
 
 /// A place in the benchmark's tree.
 #[derive(Clone, Copy)]
-pub(super) enum NodePath {
+pub(crate) enum NodePath {
     Parent(u64),
     Node(u64),
+    /// A child of the first parent, however many that has.
+    Child(u64),
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Request {
-    pub(super) operation: Operation,
-    pub(super) path: NodePath,
+pub(crate) struct Request {
+    pub(crate) operation: Operation,
+    pub(crate) path: NodePath,
 }
 
 /// What a client presents to resume its session. All zeros ask for a new one.
@@ -73,7 +104,7 @@ struct Session {
 }
 
 /// A connection with a session.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     stream: TcpStream,
     address: SocketAddr,
     session: Session,
@@ -95,7 +126,7 @@ struct OpenRequest {
 
 impl Connection {
     /// Connects with a new session.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         address: SocketAddr,
         patience: Duration,
     ) -> Result<Connection, ClientError> {
@@ -109,7 +140,7 @@ impl Connection {
     }
 
     /// Sends one request, and waits for its reply.
-    pub(super) async fn call(&mut self, request: Request) -> Result<(), ClientError> {
+    pub(crate) async fn call(&mut self, request: Request) -> Result<(), ClientError> {
         let mut request = Some(request);
         self.pipeline(1, |_| request.take(), |_| {}).await
     }
@@ -117,7 +148,7 @@ impl Connection {
     /// Keeps `in_flight` requests open until `next` has no more, and then waits for their replies.
     /// `next` receives the present time, and `record` the latency of each request. One write to the
     /// socket replaces all the requests that one read has completed.
-    pub(super) async fn pipeline(
+    pub(crate) async fn pipeline(
         &mut self,
         in_flight: usize,
         mut next: impl FnMut(Instant) -> Option<Request>,
@@ -188,6 +219,9 @@ impl Connection {
         while let Some(reply) = first_frame(&self.input[consumed..])? {
             consumed += size_of::<u32>() + reply.len();
             let xid = i32::from_be_bytes(field(reply, 0)?);
+            if xid == EVENT_XID {
+                continue;
+            }
             let oldest = self.open.pop_front().filter(|oldest| oldest.xid == xid);
             let oldest = oldest.ok_or(ClientError::Malformed)?;
             match i32::from_be_bytes(field(reply, 12)?) {
@@ -222,24 +256,33 @@ async fn within<T>(
 fn encode(output: &mut Vec<u8>, xid: i32, request: Request) {
     put_with_length(output, |frame| {
         put_i32(frame, xid);
-        put_i32(frame, request.operation as i32);
+        put_i32(frame, request.operation.code());
+        if let Operation::CloseSession = request.operation {
+            return;
+        }
         put_with_length(frame, |path| {
             let written = match request.path {
                 NodePath::Parent(parent) => write!(path, "/bench-{parent}"),
                 NodePath::Node(node) => write!(path, "/bench-{}/{node}", node / NODES_PER_PARENT),
+                NodePath::Child(child) => write!(path, "/bench-0/{child}"),
             };
             written.expect("a vector takes all bytes");
         });
         match request.operation {
-            Operation::Create => {
+            Operation::Create | Operation::CreateEphemeral => {
                 put_bytes(frame, &VALUE);
                 put_i32(frame, 1); // The entries of the ACL.
                 put_i32(frame, PERMISSIONS_ALL);
                 put_bytes(frame, b"world");
                 put_bytes(frame, b"anyone");
-                put_i32(frame, PERSISTENT);
+                let is_ephemeral = matches!(request.operation, Operation::CreateEphemeral);
+                put_i32(frame, if is_ephemeral { EPHEMERAL } else { PERSISTENT });
             }
-            Operation::GetData => frame.push(0), // No watch.
+            Operation::GetData | Operation::GetChildren => frame.push(0), // No watch.
+            Operation::WatchedExists => frame.push(1),
+            Operation::Delete => put_i32(frame, ANY_VERSION),
+            Operation::WatchTree => put_i32(frame, PERSISTENT_RECURSIVE),
+            Operation::GetAcl | Operation::Sync | Operation::CloseSession => {}
             Operation::SetData => {
                 put_bytes(frame, &VALUE);
                 put_i32(frame, ANY_VERSION);

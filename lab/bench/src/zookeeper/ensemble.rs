@@ -29,7 +29,7 @@ const JVM_VARIABLE: &str = "ZK_JVM";
 const JVM_OPTIONS: &str = "-Xmx1000m";
 
 /// A temporary ensemble. Its processes are killed on drop.
-pub(super) struct Ensemble<'a> {
+pub(crate) struct Ensemble<'a> {
     /// The time limit of each step.
     pub(super) patience: Duration,
     program: Program<'a>,
@@ -41,7 +41,7 @@ pub(super) struct Ensemble<'a> {
 
 impl<'a> Ensemble<'a> {
     /// Starts the members with their files in `folder`, and does not wait for them.
-    pub(super) fn start(
+    pub(crate) fn start(
         program: Program<'a>,
         settings: &Settings,
         folder: &Path,
@@ -63,7 +63,7 @@ impl<'a> Ensemble<'a> {
     }
 
     /// Waits until one member leads and all others follow, and returns the leader.
-    pub(super) async fn leader(&self) -> Result<usize, BenchError> {
+    pub(crate) async fn leader(&self) -> Result<usize, BenchError> {
         let began = Instant::now();
         while began.elapsed() < self.patience {
             self.check_running()?;
@@ -84,12 +84,16 @@ impl<'a> Ensemble<'a> {
         Err(self.failed("the members have not agreed on a leader within --time-limit"))
     }
 
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.processes.iter().map(|process| process.child.id()).collect()
+    }
+
     pub(super) fn followers(&self, leader: usize) -> [usize; 2] {
         [(leader + 1) % MEMBERS, (leader + 2) % MEMBERS]
     }
 
     /// Where a member serves clients.
-    pub(super) fn address(&self, member: usize) -> SocketAddr {
+    pub(crate) fn address(&self, member: usize) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.base_port + PORTS_PER_MEMBER * member as u16).into()
     }
 

@@ -4,8 +4,8 @@
 //! either. It has a client of its own, because a usual client would take a large part of the cores
 //! that it shares with the members.
 
-mod client;
-mod ensemble;
+pub(crate) mod client;
+pub(crate) mod ensemble;
 mod load;
 
 use std::cell::Cell;
