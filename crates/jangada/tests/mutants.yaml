@@ -376,8 +376,8 @@ mutants:
 
 - name: voter_campaigns_during_the_sync
   bug: A member campaigns while the candidate of its pre-vote is still syncing
-  find: cargo test --workspace --test node disks_that_sync_in_980
-  prints: disks_that_sync_in_980
+  find: cargo test --workspace --test node a_voter_with_a_faster_disk
+  prints: a_voter_with_a_faster_disk
   edits:
   - file: crates/jangada/src/member/leadership/timers.rs
     before: "(2 * sync_us).min("

@@ -170,22 +170,24 @@ fn a_lost_command_that_is_bound_to_a_term_is_not_sent_again() {
 
 #[test]
 fn a_late_refusal_does_not_reject_a_command_that_was_sent_again() {
-    let mut scene = Scene::with(3, 0, 5 * MS, Options::default());
-    let first = scene.cluster.requests.len() as u64 + 1;
-    scene.cluster.frozen.insert(scene.leader);
-    for _ in 0..40 {
-        let term = Some(jangada::Term(scene.first_term));
-        let (boot_id, sequences, reason) = (scene.client, vec![first], ForwardRefusal::Busy);
-        let message = PeerMessage::ForwardRefused { term, boot_id, sequences, reason };
-        let applied = scene.cluster.member(scene.client).applied_state().applied;
-        if applied.term.0 > scene.first_term {
-            scene
-                .cluster
-                .push(scene.client, Event::Received { from: NodeId(scene.leader), message });
-        }
-        scene.serve(10 * MS);
+    for follower in [0, 1] {
+        let mut scene = Scene::with(3, 0, 20 * MS, Options::default());
+        scene.finish();
+        scene.client = scene.followers[follower];
+        scene.cluster.frozen.insert(scene.leader);
+        scene.serve(50 * MS);
+        let sequences: Vec<u64> = (1..=scene.cluster.requests.len() as u64).collect();
+
+        let (client, term) = (scene.client, jangada::Term(scene.first_term));
+        scene.cluster.until("the commands are known to be lost", |cluster| {
+            cluster.member(client).applied_state().applied.term > term
+        });
+        scene.cluster.pass_until(scene.cluster.now_us() + 2 * MS);
+        let (term, reason) = (Some(term), ForwardRefusal::Busy);
+        let message = PeerMessage::ForwardRefused { term, boot_id: client, sequences, reason };
+        scene.cluster.push(client, Event::Received { from: NodeId(scene.leader), message });
+        scene.finish();
     }
-    scene.finish();
 }
 
 #[test]
@@ -222,6 +224,12 @@ fn disks_that_sync_in_980_ms_elect_a_leader_within_five_seconds() {
 }
 
 #[test]
+fn a_voter_with_a_faster_disk_does_not_campaign_against_the_candidate_that_it_supports() {
+    let (_, most_us) = spread(|seed| kill_on_slow_disks(seed, [700 * MS, 980 * MS]));
+    assert!(most_us <= 6 * SECOND, "{most_us} us");
+}
+
+#[test]
 fn disks_that_are_slower_than_any_timeout_still_elect_a_leader() {
     for sync_us in [[3 * SECOND; 2], [MS, 3 * SECOND]] {
         let (_, most_us) = spread(|seed| kill_on_slow_disks(seed, sync_us));
@@ -246,8 +254,13 @@ fn short_pauses_jitter_and_a_quota_on_all_members_cause_no_election() {
 
 #[test]
 fn members_that_were_paused_suspect_nobody_for_that() {
-    let mut scene = Scene::with(3, 0, 20 * MS, Options::default());
-    scene.stutter(&[1, 2, 3], SECOND, 700 * MS, 1700 * MS);
+    let mut scene = Scene::new(3, 0);
+    scene.cluster.frozen.extend([1, 2, 3]);
+    scene.serve(700 * MS);
+    scene.cluster.frozen.retain(|member| *member == scene.leader);
+    scene.serve(20 * MS);
+    scene.cluster.frozen.clear();
+    scene.serve(SECOND);
     assert_eq!(scene.elections(), 0);
 }
 

@@ -261,16 +261,7 @@ impl Auth {
         auth_info: &AuthInfo,
         verb: Verb,
     ) -> Result<Option<Union<impl Iterator<Item = &Spans> + Clone>>, KvError> {
-        if auth_info.is_anonymous() {
-            return Err(KvError::UserEmpty);
-        }
-
-        // Users or roles have changed since the caller was identified, so the name may now stand
-        // for another user, or the password may have changed.
-        if auth_info.revision < self.revision() {
-            return Err(KvError::AuthOldRevision);
-        }
-
+        self.check_is_current(auth_info)?;
         let user = self.users().get(&auth_info.user).ok_or(KvError::PermissionDenied)?;
         if user.is_root() {
             return Ok(None);
@@ -281,6 +272,19 @@ impl Auth {
             Verb::Read => &permissions.read,
             Verb::Write => &permissions.write,
         }))))
+    }
+
+    fn check_is_current(&self, auth_info: &AuthInfo) -> Result<(), KvError> {
+        if auth_info.is_anonymous() {
+            return Err(KvError::UserEmpty);
+        }
+
+        // Users or roles have changed since the caller was identified, so the name may now stand
+        // for another user, or the password may have changed.
+        if auth_info.revision < self.revision() {
+            return Err(KvError::AuthOldRevision);
+        }
+        Ok(())
     }
 
     fn permit_root(&self, auth_info: &AuthInfo) -> Result<(), KvError> {

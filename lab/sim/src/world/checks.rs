@@ -49,6 +49,7 @@ impl<A: Application> World<A> {
             self.correct_lists();
             self.update_outdated_flags();
             self.trust_right_state();
+            self.waive_lost_initial_members();
         }
         if period.is_multiple_of(PERIODS_PER_DISK) {
             let members = self.members();

@@ -4,9 +4,10 @@
 //! Either all members take part, or only a majority. Simulated time is deterministic, so this code
 //! may assert durations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jangada::driver::Event;
+use jangada::raw::{Consent, FirstStartWait};
 use jangada_raft::{Index, NodeId, RoleKind};
 
 use crate::application::{Application, set_fault_pending};
@@ -109,6 +110,24 @@ impl<A: Application> World<A> {
         if let Some((_, member)) = candidates.max() {
             self.record(Who::Member(member), format_args!("is trusted by the operator"));
             self.submit(member, Event::TrustState);
+        }
+    }
+
+    /// Waives the initial members whose disks are corrupt, as `jangada init --without` does. A
+    /// first start would otherwise wait for them for ever.
+    pub(crate) fn waive_lost_initial_members(&mut self) {
+        if !self.calm.has_begun() || self.invariants.committed() > Index(0) {
+            return;
+        }
+
+        let lost = self.nodes.values().filter(|node| node.refused);
+        let without: BTreeSet<NodeId> = lost.map(|node| node.id).collect();
+        for member in self.expected_members() {
+            let wait = self.status(member).and_then(|status| status.first_start);
+            if matches!(wait, Some(FirstStartWait::Absent(absent)) if without.contains(&absent)) {
+                self.record(Who::Member(member), format_args!("may begin without {without:?}"));
+                self.submit(member, Event::Consent(Some(Consent { without: without.clone() })));
+            }
         }
     }
 
