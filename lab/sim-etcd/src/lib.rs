@@ -14,6 +14,7 @@ pub mod consul;
 pub mod engine_file;
 pub mod store;
 pub mod store_clients;
+mod store_quotas;
 pub mod workload;
 pub mod worlds;
 

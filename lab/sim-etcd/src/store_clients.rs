@@ -3,13 +3,13 @@
 //! A request in doubt is never repeated: it stays open in the history, and the client continues
 //! under another number.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use jangada_kv::{
     Command, CommandResponse, Compare, CompareResult, CompareTarget, DeleteRangeRequest,
-    FIRST_COMMAND_VERSION, KeyValue, KvError, PutRequest, QuotaCommand, QuotaLimits, RangeRequest,
-    ReadHandle, Reply, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+    FIRST_COMMAND_VERSION, KeyValue, KvError, PutRequest, RangeRequest, ReadHandle, Reply,
+    RequestOp, ResponseOp, TxnRequest, TxnResponse,
 };
 use jangada_raft::NodeId;
 use jangada_sim::clients::Clients;
@@ -25,6 +25,7 @@ use jangada_sim::linearizability::{self, Fault};
 use jangada_sim::world::World;
 
 use crate::store::{StoreApplication, encode};
+use crate::store_quotas::{Reference, toggled_quota};
 
 /// The delay before a client tries another member.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
@@ -102,6 +103,9 @@ pub struct StoreClients {
     online: Online,
     /// The operation of each pending command, by its proposal ID.
     asked_by: BTreeMap<(u64, u64), OperationId>,
+    reference: Reference,
+    /// The positions of the writes that a quota has refused in the reference store.
+    over_quota: BTreeSet<usize>,
     /// The client numbers in use, one per slot.
     numbers: Vec<u32>,
     numbers_used: u32,
@@ -132,17 +136,6 @@ impl std::fmt::Debug for StoreClients {
 
 fn key(number: u64) -> Bytes {
     format!("key-{number:02}").into()
-}
-
-/// Sets or deletes one of three nested quotas. No write reaches their limits, but their usage is
-/// part of the running hash, so members must count alike after compactions, crashes and snapshots.
-fn toggled_quota(reader: &ReadHandle, revision: i64) -> Command {
-    let prefix = Bytes::from(["key-", "key-0", "key-03"][revision as usize % 3]);
-    let exists = reader.read().quotas().iter().any(|quota| quota.prefix == prefix);
-    Command::Quota(match exists {
-        true => QuotaCommand::Delete(prefix),
-        false => QuotaCommand::Set(prefix, QuotaLimits { bytes: u64::MAX, keys: u64::MAX }),
-    })
 }
 
 fn range_of_all() -> RangeRequest {
@@ -259,6 +252,8 @@ impl StoreClients {
             history: History::new(1),
             online: Online::new(1),
             asked_by: BTreeMap::new(),
+            reference: Reference::new(),
+            over_quota: BTreeSet::new(),
             values_used: 0,
             seen: BTreeMap::new(),
             puts: 0,
@@ -283,6 +278,12 @@ impl StoreClients {
     #[must_use]
     pub fn reads(&self) -> u64 {
         self.reads
+    }
+
+    /// How many writes a quota has refused.
+    #[must_use]
+    pub fn writes_over_quota(&self) -> usize {
+        self.over_quota.len()
     }
 
     /// How many compactions succeeded.
@@ -398,13 +399,16 @@ impl StoreClients {
         action: Action,
     ) {
         let Action::Write { guards, puts, deletes } = &action else { return };
-        let payload = encode(&command(guards, puts, deletes));
+        let command = command(guards, puts, deletes);
+        let payload = encode(&command);
         let Some(proposal_id) = world.propose(member, &payload, FIRST_COMMAND_VERSION) else {
             return self.pause(world, place, BACK_OFF_US);
         };
         let id = self.invoked(self.numbers[place as usize], world.now_us(), action);
         world.write_asked(member);
-        self.asked_by.insert((proposal_id.boot_id, proposal_id.sequence), id);
+        let origin = (proposal_id.boot_id, proposal_id.sequence);
+        self.asked_by.insert(origin, id);
+        self.reference.proposed(origin, &command);
         self.pending.proposed(proposal_id, SentRequest::Write { place, id, member });
     }
 
@@ -460,7 +464,8 @@ impl StoreClients {
         };
         match world.propose(member, &encode(&command), command.version()) {
             Some(proposal_id) => {
-                self.pending.proposed(proposal_id, SentRequest::Compaction { place })
+                self.reference.proposed((proposal_id.boot_id, proposal_id.sequence), &command);
+                self.pending.proposed(proposal_id, SentRequest::Compaction { place });
             }
             None => self.pause(world, place, BACK_OFF_US),
         }
@@ -559,7 +564,11 @@ impl StoreClients {
     fn report_applied(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         while let Some(command) = world.new_command() {
             let origin = (command.proposal_id.boot_id, command.proposal_id.sequence);
-            if let Some(id) = self.asked_by.remove(&origin) {
+            let is_refused = self.reference.refuses(&command);
+            let Some(id) = self.asked_by.remove(&origin) else { continue };
+            if is_refused {
+                self.over_quota.insert(id.position());
+            } else {
                 self.online.applied(id.position() as u64).map_err(not_linearizable)?;
             }
         }
@@ -568,7 +577,7 @@ impl StoreClients {
 
     fn wrote(&mut self, id: OperationId, now_us: u64, reply: &Reply) -> Result<(), Violation> {
         let outcome = written(reply);
-        if outcome == Outcome::Refused {
+        if outcome == Outcome::Refused && !self.over_quota.contains(&id.position()) {
             return Err(Violation {
                 invariant: "a sound request is not refused",
                 seen: format!("{reply:?}"),

@@ -164,3 +164,17 @@ mod nightly {
         );
     }
 }
+
+#[test]
+fn members_refuse_the_same_writes_as_a_store_that_never_crashes() {
+    let rates =
+        FaultRates::none().with(Fault::ProcessKilled, 20_000).with(Fault::PowerLost, 20_000);
+    let mut refused = 0;
+    for seed in 0..4 {
+        let (result, clients) =
+            simulate(Choices::of_seed(seed), rates.clone(), 10, StoreLoad::default());
+        result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+        refused += clients.writes_over_quota();
+    }
+    assert!(refused > 0);
+}
