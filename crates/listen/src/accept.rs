@@ -141,6 +141,9 @@ const REJECTIONS_REPORTED_MAX: usize = 10;
 
 impl Rejections {
     fn report(&self, remote: SocketAddr, error: &io::Error) {
+        if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) {
+            return tracing::debug!(%remote, %error, "a client has hung up during its handshake");
+        }
         let mut state = crate::lock(&self.0);
         let RejectionWindow { since, count } = &mut *state;
         if since.is_none_or(|since| since.elapsed() >= Duration::from_secs(1)) {

@@ -23,7 +23,7 @@ use super::event_threads::{self, Offline};
 use super::log_thread;
 use super::metrics::NodeMetrics;
 use super::open::{Opened, OpenedHost};
-use super::peer_log::PeerLog;
+use super::peer_log;
 use super::snapshot_thread::{self, SnapshotJob};
 use super::transport::Transport;
 use crate::driver::job::Job;
@@ -88,9 +88,9 @@ impl OpenedHost {
             snapshot_thread::start(disk, record.clone(), mailbox.clone())
                 .map_err(NodeError::System)?;
         let sink = {
-            let (moves, peer_log) = (moves.clone(), PeerLog::new(has_removed));
+            let moves = moves.clone();
             Rc::new(move |event| {
-                peer_log.log(&event);
+                peer_log::log(&event, &has_removed);
                 transport_event(event, &moves, |event| mailbox.push(event));
             })
         };

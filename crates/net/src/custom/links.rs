@@ -296,7 +296,12 @@ impl Links {
                 let description = "rejected a peer that has lost its log; remove it from the \
                                    cluster and add it as a new member";
                 let (peer, description) = (Some(from), description.to_owned());
-                self.events.push(TransportEvent::Refused { peer, is_outgoing: false, description });
+                self.events.push(TransportEvent::Refused {
+                    peer,
+                    is_outgoing: false,
+                    may_pass: false,
+                    description,
+                });
             }
             let _ = self.transport.send(&link.peer, Control, refusal);
             return;

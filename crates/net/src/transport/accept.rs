@@ -1,5 +1,6 @@
 //! The accepting side: checks incoming connections, and reads their messages.
 
+use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -57,11 +58,12 @@ async fn open(
             let handshake = security.accept_with_proof(stream, address);
             match timeout(shared.limits.handshake_timeout, handshake).await {
                 Ok(Ok(stream)) => serve(shared, stream, address, number).await,
-                Ok(Err(error)) => {
+                // A dialler that hangs up gives no reason, as when it stops.
+                Ok(Err(error)) if !matches!(error.kind(), UnexpectedEof | ConnectionReset) => {
                     insecure(&shared, address, &error.to_string());
                     shared.remove_pending(number);
                 }
-                Err(_) => shared.remove_pending(number),
+                Ok(Err(_)) | Err(_) => shared.remove_pending(number),
             }
         }
         (true, None) => {

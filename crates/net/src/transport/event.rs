@@ -83,6 +83,9 @@ pub enum TransportEvent {
         peer: Option<NodeId>,
         /// Whether this member dialled, and the peer rejected the connection or did not respond.
         is_outgoing: bool,
+        /// Whether this is the first report of something that a restart, an addition or a
+        /// replacement of a member causes too. It is reported again if it lasts.
+        may_pass: bool,
         /// The problem and its remedy.
         description: String,
     },

@@ -44,6 +44,12 @@ impl Refusals {
         Refusals { interval, reported: BTreeMap::new(), unknown_since: None }
     }
 
+    /// Whether a healthy change of members causes this rejection too, and it is still unreported.
+    pub(super) fn may_pass(&self, key: RefusalKey) -> bool {
+        matches!(key.code, RefusalCode::WrongMember | RefusalCode::UnknownMember)
+            && !self.reported.contains_key(&key)
+    }
+
     /// Whether to report this rejection at `now`. If so, records it as reported.
     pub(super) fn should_report(&mut self, key: RefusalKey, now: Instant) -> bool {
         if key.code == RefusalCode::UnknownMember {
@@ -100,6 +106,16 @@ mod tests {
         let later = start + Duration::from_secs(600);
         assert!(!refusals.should_report(key, later));
         assert!(refusals.should_report(key, later + UNKNOWN_GRACE));
+    }
+
+    #[test]
+    fn only_the_first_report_of_a_replaced_member_may_pass() {
+        let mut refusals = Refusals::new(Duration::from_secs(60));
+        let key = RefusalKey { peer: Some(NodeId(2)), by: By::Us, code: RefusalCode::WrongMember };
+        assert!(!refusals.may_pass(RefusalKey { code: RefusalCode::Cluster, ..key }));
+        assert!(refusals.may_pass(key));
+        refusals.should_report(key, Instant::now());
+        assert!(!refusals.may_pass(key));
     }
 
     #[test]

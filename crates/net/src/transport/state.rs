@@ -502,7 +502,7 @@ impl Shared {
     /// while, and then from time to time.
     pub(super) fn report_unreachable(&self, peer: NodeId, tried: &[(String, DownReason)]) {
         let now = Instant::now();
-        {
+        let may_pass = {
             let mut state = self.state.borrow_mut();
             let Some(known) = state.peers.get_mut(&peer) else { return };
             let since = self.table().absent_since(peer).map_or(now, |since| self.began + since);
@@ -513,8 +513,8 @@ impl Shared {
             if now < due {
                 return;
             }
-            known.absence_reported_at = Some(now);
-        }
+            known.absence_reported_at.replace(now).is_none()
+        };
         let tried: Vec<String> =
             tried.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
         let tried = if tried.is_empty() { vec!["no address is known".to_owned()] } else { tried };
@@ -522,7 +522,8 @@ impl Shared {
             "cannot connect to member {peer} ({}); check that it runs and that the address leads to it",
             tried.join("; ")
         );
-        self.emit(TransportEvent::Refused { peer: Some(peer), is_outgoing: true, description });
+        let peer = Some(peer);
+        self.emit(TransportEvent::Refused { peer, is_outgoing: true, may_pass, description });
     }
 
     /// Counts a failed attempt to connect. A guest may be dropped for it, which ends its tasks.
@@ -542,7 +543,7 @@ impl Shared {
         refusal: &Refusal,
         description: impl FnOnce() -> String,
     ) {
-        let is_new = {
+        let (may_pass, is_new) = {
             let mut state = self.state.borrow_mut();
             if let Some(known) = peer.and_then(|id| state.peers.get_mut(&id)) {
                 known.stats.refusals += 1;
@@ -550,13 +551,12 @@ impl Shared {
                     known.stats.copy_seen = Some(refusal.description.clone());
                 }
             }
-            state
-                .refusals
-                .should_report(RefusalKey { peer, by, code: refusal.code }, Instant::now())
+            let key = RefusalKey { peer, by, code: refusal.code };
+            (state.refusals.may_pass(key), state.refusals.should_report(key, Instant::now()))
         };
         if is_new {
             let (is_outgoing, description) = (by == By::Them, description());
-            self.emit(TransportEvent::Refused { peer, is_outgoing, description });
+            self.emit(TransportEvent::Refused { peer, is_outgoing, may_pass, description });
         }
     }
 
@@ -656,6 +656,7 @@ impl Shared {
             self.emit(TransportEvent::Refused {
                 peer: Some(from),
                 is_outgoing: false,
+                may_pass: false,
                 description,
             });
         }
