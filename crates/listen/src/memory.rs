@@ -25,16 +25,17 @@ fn cgroup_limits(root: &Path) -> Vec<u64> {
     let mut limits = Vec::new();
     for line in text.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
-        let (mount, file) = match fields.next() {
-            Some("") => ("sys/fs/cgroup", "memory.max"),
+        let (mount, files): (_, &[&str]) = match fields.next() {
+            Some("") => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
             Some(controllers) if controllers.split(',').any(|name| name == "memory") => {
-                ("sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => continue,
         };
         let cgroup = Path::new(fields.next().unwrap_or_default().trim_start_matches('/'));
-        limits.extend(cgroup.ancestors().filter_map(|cgroup| {
-            let limit = std::fs::read_to_string(root.join(mount).join(cgroup).join(file)).ok()?;
+        let paths = cgroup.ancestors().flat_map(|own| files.iter().map(|file| own.join(file)));
+        limits.extend(paths.filter_map(|path| {
+            let limit = std::fs::read_to_string(root.join(mount).join(path)).ok()?;
             limit.trim().parse::<u64>().ok()
         }));
     }
@@ -67,6 +68,8 @@ mod tests {
             ("sys/fs/cgroup/pods/memory.max", "1073741824\n"),
         ];
         assert_eq!(limit_mib(&version_2), Some(1024));
+        let throttled = [("sys/fs/cgroup/pods/own/memory.high", "536870912\n")];
+        assert_eq!(limit_mib(&[&version_2[..], &throttled].concat()), Some(512));
         let container_of_version_1 = [
             machine,
             ("proc/self/cgroup", "5:cpu:/other\n4:memory:/docker/own\n"),

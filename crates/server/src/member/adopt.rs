@@ -51,7 +51,8 @@ fn try_adopt(files: &impl FileSystem, config: &Config) -> io::Result<()> {
         return if importing.exists() { convert(files, config, &lock()?) } else { Ok(()) };
     }
     // A running etcd holds this lock, even without a leader. Holding it keeps etcd from starting.
-    let database = File::open(config.store_file())?;
+    // On NFS, `flock` needs a descriptor that may write.
+    let database = File::options().read(true).write(true).open(config.store_file())?;
     let inner = default_wal_dir(&config.data_dir);
     let has_segments = files.files_in(&config.wal_dir)?.iter().any(|path| is_segment(path));
     let log_dir = if has_segments { &config.wal_dir } else { &inner };
