@@ -11,7 +11,7 @@ use super::registry::Entry;
 use super::{Agent, State};
 use crate::checks::{FIRST_PROBE_WITHIN, Pace, Streak, Task};
 use crate::state::records::{Check, Probe, Source, Status};
-use crate::state::removals::{RETURN_WITHIN, leads_to_removal};
+use crate::state::removals::{RETURN_WITHIN, allows_return, leads_to_removal};
 
 /// How often the agent looks at its timers, and so how late a TTL may end.
 const TICK: Duration = Duration::from_millis(500);
@@ -117,6 +117,10 @@ impl<R: Runtime> Agent<R> {
             now.checked_sub(since + Duration::from_millis(check.deregister_after_ms?))
         };
 
+        let is_lost = |check: &Check| {
+            overdue(check).is_some_and(|time| time > RETURN_WITHIN || !allows_return(check))
+        };
+
         let mut changes = Vec::new();
         for (id, entry) in
             state.registry.entries().iter().filter(|(_, entry)| entry.unit.instance.is_some())
@@ -127,9 +131,10 @@ impl<R: Runtime> Agent<R> {
                 entry.is_removed && entry.unit.checks.values().any(leads_to_removal);
             let is_removed = overdue.is_some() || stays_removed;
             // An instance from a file is kept, because no program would register it again.
-            let is_given_up = overdue.is_some_and(|time| time > RETURN_WITHIN)
-                && !state.registry.is_from_file(id);
+            let is_given_up =
+                entry.unit.checks.values().any(is_lost) && !state.registry.is_from_file(id);
             if is_given_up {
+                tracing::info!(service_id = id.1, "deleted a critical instance");
                 changes.push((id.clone(), Entry::default()));
             } else if is_removed != entry.is_removed {
                 let what = if is_removed { "deregistered a critical" } else { "brought back an" };

@@ -344,6 +344,24 @@ async fn a_full_store_takes_statuses_and_returns_but_no_new_instance() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn of_the_instances_that_a_probe_removes_only_those_from_a_file_can_return() {
+    let io = FakeIo::new();
+    io.surroundings().file = r#"service { name = "file" check {
+        tcp = "localhost:1" interval = "1s" deregister_critical_service_after = "1m" } }"#
+        .to_owned();
+    let host = TestAgent::start(io).await;
+    let check =
+        json!({"TCP": "localhost:1", "Interval": "1s", "DeregisterCriticalServiceAfter": "1m"});
+    let service = json!({"Name": "called", "Check": check}).to_string();
+    assert_eq!(host.ask("", "PUT agent/service/register", &service).await.0, 200);
+
+    pass_seconds(70).await;
+    let state = host.agent.state();
+    let kept = state.registry.entries().values().filter_map(|entry| entry.unit.instance.as_ref());
+    assert_eq!(Vec::from_iter(kept.map(|instance| &*instance.id)), ["file"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_service_that_the_agent_cannot_serve_is_left_out_and_the_others_go_on() {
     let io = FakeIo::new();
     io.surroundings().file = r#"

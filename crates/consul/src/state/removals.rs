@@ -1,14 +1,14 @@
 //! Removes the instances that have been critical for too long, and brings them back.
 //!
-//! The cause may be a cut in the network, and then the instance does not know that it has to
-//! register again. So its records stay, with a mark that hides them from all queries. Its probes
-//! and heartbeats go on as before, and the mark goes once they succeed.
+//! The cause may be a cut in the network. So the records of an instance with heartbeats stay, with
+//! a mark that hides them from all queries, and the mark goes once a heartbeat arrives. A probe
+//! cannot tell the instance from another program at its address, so its instance is deleted.
 
 use std::time::Duration;
 
 use super::catalog::{all_on_node, erase_instance, on_node};
 use super::paths::Kind;
-use super::records::{Check, Instance, Status};
+use super::records::{Check, Instance, Source, Status};
 use super::sessions;
 use crate::error::Result;
 use crate::storage::Transaction;
@@ -16,10 +16,12 @@ use crate::storage::Transaction;
 /// For how long a removed instance can return. Then it is deleted.
 pub(crate) const RETURN_WITHIN: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Marks the instance of `check` as removed, or deletes it if it is marked already.
+/// Marks the instance of `check` as removed, or deletes it if it is marked or may not return.
 pub(crate) fn remove(txn: &mut Transaction<'_>, check: &Check) -> Result<()> {
     match instance_of(txn, check)? {
-        Some(instance) if instance.removed_ms.is_some() => erase_instance(txn, &instance),
+        Some(instance) if instance.removed_ms.is_some() || !allows_return(check) => {
+            erase_instance(txn, &instance)
+        }
         Some(instance) => mark(txn, instance, Some(txn.time_ms()?)),
         None => Ok(()),
     }
@@ -47,6 +49,11 @@ pub(super) fn bring_back(txn: &mut Transaction<'_>, check: &Check) -> Result<()>
 /// Whether the instance of `check` is removed if the check stays as it is.
 pub(crate) fn leads_to_removal(check: &Check) -> bool {
     check.status == Status::Critical && check.deregister_after_ms.is_some()
+}
+
+/// Whether a success of `check` proves that the instance itself is back.
+pub(crate) fn allows_return(check: &Check) -> bool {
+    !matches!(check.source, Source::Probe(_))
 }
 
 fn instance_of(txn: &mut Transaction<'_>, check: &Check) -> Result<Option<Instance>> {

@@ -158,16 +158,17 @@ struct Client {
 }
 
 impl Client {
-    /// Registers an instance. Once that is acknowledged, it does so again only if it has no agent,
-    /// and the catalog may have lost the instance.
+    /// Registers an instance. Once that is acknowledged, it does so again only if a probe may have
+    /// removed it, or if it has no agent and the catalog may have lost the instance.
     async fn run_instance(mut self, number: usize) {
         let (id, address) = (format!("web{number}"), address_of(self.host, number));
         let mut check = match number {
             0 => json!({"TCP": format!("{address}:80"), "Interval": "1s", "Timeout": "500ms"}),
             _ => json!({"TTL": "2s"}),
         };
-        if self.hosts.below(2) == 0 {
-            check["DeregisterCriticalServiceAfter"] = "1s".into();
+        let is_removable = self.hosts.below(2) == 0;
+        if is_removable {
+            check["DeregisterCriticalServiceAfter"] = if number == 0 { "3s" } else { "1s" }.into();
         }
         let definition =
             json!({"ID": id, "Name": "web", "Address": address, "Port": 80, "Check": check});
@@ -190,6 +191,9 @@ impl Client {
                     self.put("agent/service/register", definition.clone()).await.map(|_| true);
             } else if number == 1 && !instance.is_dead {
                 self.put(&format!("agent/check/pass/service:{id}"), Value::Null).await;
+            } else if is_removable && !instance.is_dead && !instance.is_retired {
+                let found = self.call("GET", &format!("agent/service/{id}"), Value::Null).await;
+                is_registered = found.map(|_| true);
             }
         }
     }
