@@ -87,6 +87,7 @@ jobs:
           - longest
           - amplification
           - cgroups
+          - firefox
           - simulation
           - simulation_operator
           - simulation_joining
