@@ -146,6 +146,24 @@ class Package(unittest.TestCase):
         )
         with self.server():
             self.assertIn("hello", sh("jangada get greeting", DEBIAN))
+        self.check_setup()
+
+    def check_setup(self):
+        """Follows the page on production, with one member."""
+        sh(
+            f"""rm -r /var/lib/jangada/* /var/backups/jangada/* /etc/jangada/*
+            install -d -o jangada /var/lib/jangada/backups
+            jangada setup m1={GATEWAY} --backup-url /var/lib/jangada/backups
+            install -g jangada -m 640 m1/* /etc/jangada
+            cmp admin/prometheus/alerts.yaml /usr/share/jangada/alerts.yaml""",
+            DEBIAN,
+        )
+        process = self.start_unit("jangada")
+        try:
+            sh("jangada init --admin-dir admin; jangada put a 1 --admin-dir admin", DEBIAN)
+            self.assertIn("bootstrap", until(lambda: sh("jangada events --admin-dir admin", DEBIAN)))
+        finally:
+            stop(process)
 
     def check_backups(self):
         sh("echo JANGADA_BACKUP_KEEP=2 >> /etc/default/jangada-backup", DEBIAN)
@@ -187,10 +205,13 @@ class Package(unittest.TestCase):
 
     def start_unit(self, name, **variables):
         unit = self.unit(name)
-        # A unit may repeat this key.
-        lines = sh(f"sed -n s/^Environment=//p /usr/lib/systemd/system/{name}.service", DEBIAN)
+        # A unit may repeat these keys.
+        path = f"/usr/lib/systemd/system/{name}.service"
+        lines = sh(f"sed -n s/^Environment=//p {path}", DEBIAN)
         variables |= assignments(lines) | {"PATH": "/usr/bin:/bin"}
-        variables |= assignments(sh(f"cat {unit['EnvironmentFile'].lstrip('-')}", DEBIAN))
+        files = sh(f"sed -n 's/^EnvironmentFile=-*//p' {path}", DEBIAN)
+        for file in files.split():
+            variables |= assignments(sh(f"[ ! -e {file} ] || cat {file}", DEBIAN))
         user = sh(f"getent passwd {unit['User']}", DEBIAN).split(":")[2:4]
         writable = unit.get("ReadWritePaths") or f"/var/lib/{unit['StateDirectory']}"
         mounts = {writable: f"{DEBIAN}{writable}"}

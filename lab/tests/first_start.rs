@@ -164,7 +164,7 @@ fn servers_that_join_automatically_begin_a_cluster_only_on_an_order_with_the_sec
         waits_because(&cluster, 0, "run 'jangada init' once").await;
         fs::write(cluster.home().join("other"), "another cluster's secret").unwrap();
         for (words, reason) in [
-            (&["init"][..], "give --cluster-secret-file"),
+            (&["init"][..], "--cluster-secret-file or"),
             (&["init", "--cluster-secret-file=other"], "secret"),
         ] {
             let refusal = ask(&cluster, 1, words);

@@ -42,6 +42,7 @@ mod mirror;
 mod operator;
 mod own_disk;
 mod pages;
+mod production;
 mod promises;
 mod raft_differential;
 mod recovery;

@@ -237,6 +237,10 @@ impl Runtime for Fake {
 }
 
 impl Cluster for Fake {
+    fn health(&self) -> jangada_ops::health::Health {
+        Default::default()
+    }
+
     fn status(&self) -> Status {
         let script = self.scripted();
         let applied = self.inner.machine.lock().expect("the machine does not panic").1;
@@ -255,6 +259,7 @@ impl Cluster for Fake {
             is_removed: script.is_removed,
             is_quarantined: script.is_quarantined,
             is_recovering: false,
+            holds_version: false,
             leader_changes: 3,
             proposals_pending: 2,
             proposals_failed: 1,

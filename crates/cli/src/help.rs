@@ -12,7 +12,7 @@ pub(crate) const WIDTH: usize = 80;
 
 /// The headings of `jangada --help`, each with the names of its commands.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Run servers", &["dev", "server", "init", "zookeeper", "agent", "gateway"]),
+    ("Run servers", &["dev", "setup", "server", "init", "zookeeper", "agent", "gateway"]),
     ("Read and write keys", &["put", "get", "del", "watch", "txn"]),
     ("Coordinate processes", &["lease", "lock", "elect"]),
     (
@@ -24,7 +24,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         &["snapshot", "undelete", "recover", "migrate", "make-mirror"],
     ),
     ("Control access", &["cert", "auth", "user", "role", "quota"]),
-    ("Diagnose problems", &["check", "log", "support"]),
+    ("Diagnose problems", &["doctor", "events", "du", "top", "check", "log", "support"]),
     ("Simulate and benchmark (with the program jangada-lab)", &["sim", "play", "bench"]),
     ("Other commands", &["completion", "version"]),
 ];
@@ -61,7 +61,8 @@ fn shown_options<E: Extension>(path: &[&str]) -> ShownOptions {
         [name, ..] if E::has_subcommand(name) => E::shown_options(path),
         ["server" | "zookeeper" | "dev" | "completion"] => ShownOptions::NONE,
         ["snapshot", "save"] => ShownOptions::All,
-        ["snapshot" | "cert" | "log" | "version", ..] => ShownOptions::OUTPUT,
+        ["setup", "replace-ca"] => ShownOptions::Only(&["output", "timeout"]),
+        ["snapshot" | "setup" | "cert" | "log" | "version", ..] => ShownOptions::OUTPUT,
         ["agent"] => ShownOptions::Only(&[
             "endpoints",
             "cacert",
@@ -72,6 +73,7 @@ fn shown_options<E: Extension>(path: &[&str]) -> ShownOptions {
         ]),
         // The gateway passes bytes on, and needs a certificate only for its health checks.
         ["gateway", ..] => ShownOptions::Only(&[
+            "admin-dir",
             "endpoints",
             "cert",
             "key",
@@ -84,6 +86,7 @@ fn shown_options<E: Extension>(path: &[&str]) -> ShownOptions {
         ["ui"] => ShownOptions::Only(&[
             "output",
             "timeout",
+            "admin-dir",
             "endpoints",
             "cacert",
             "cert",

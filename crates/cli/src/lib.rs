@@ -86,6 +86,7 @@ fn run<E: Extension>(program: &OsString, words: Vec<OsString>) -> Result<(), Fai
     let mut client = Client::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if command.asks_a_cluster() {
         prepare_connection(&mut client)?;
+        complete_login(&mut client)?;
     }
     command.run(&client)
 }
@@ -121,11 +122,15 @@ fn run_command(
 ) -> Result<(), Failure> {
     if arguments.command.asks_a_cluster() {
         prepare_connection(&mut arguments.client)?;
+        if arguments.command.logs_in() {
+            complete_login(&mut arguments.client)?;
+        }
     }
     let client = &arguments.client;
     match &arguments.command {
         Command::Server { flags } => server::run(flags.clone()),
         Command::ZooKeeper(options) => zookeeper::run(options),
+        Command::Setup(setup) => commands::setup::run(client, setup),
         Command::Init(init) => commands::init::run(client, init),
         Command::Agent(flags) => agent::run(client, flags),
         Command::Dev(options) => dev::run(options, program),
@@ -155,6 +160,10 @@ fn run_command(
         Command::Gateway(arguments::Gateway::Start(start)) => commands::gateway::run(client, start),
         Command::Ui(ui) => commands::ui::run(client, ui),
         Command::Defrag(defrag) => commands::endpoint::defrag(client, defrag),
+        Command::Doctor => commands::doctor::run(client),
+        Command::Events(events) => commands::events::run(client, events),
+        Command::Du(du) => commands::du::run(client, du),
+        Command::Top(top) => commands::top::run(client, top),
         Command::Check(check) => commands::check::run(client, check),
         Command::Cert(cert) => commands::cert::run(client, cert),
         Command::Support(support) => commands::support::run(client, support),
@@ -164,16 +173,17 @@ fn run_command(
     }
 }
 
-/// Asks for a password that is missing, and looks for the endpoints in DNS if that was requested.
+/// Reads `--admin-dir`, and looks for the endpoints in DNS if that was requested.
 fn prepare_connection(client: &mut Client) -> Result<(), Failure> {
+    client.read_admin_dir()?;
     client.check()?;
-    client.login.complete(|prompt| {
-        commands::user::prompt_password(
-            prompt,
-            "give it with --password, or as --user NAME:PASSWORD",
-        )
-    })?;
     client.discover()
+}
+
+/// Asks for a password that is missing.
+fn complete_login(client: &mut Client) -> Result<(), Failure> {
+    let advice = "give it with --password, or as --user NAME:PASSWORD";
+    client.login.complete(|prompt| commands::user::prompt_password(prompt, advice))
 }
 
 /// The program's name without its path.

@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::io::{self, Write};
 
-use jangada_server::RunError;
-use jangada_server::config::{Config, FATAL_TARGET, Invocation, install_log};
+use jangada_server::config::{Config, ConfigError, FATAL_TARGET, Invocation, install_log};
+use jangada_server::{Reloader, RunError};
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::failure::Failure;
@@ -30,22 +30,42 @@ pub(crate) fn log_build_notice() {
 
 pub(crate) fn run(flags: Vec<OsString>) -> Result<(), Failure> {
     stop_with_parent()?;
-    // Variables that are not UTF-8 cannot be settings, whose names are ASCII.
-    let variables = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let config = match Invocation::parse(flags, variables)? {
+    let config = match parse(&flags)? {
         Invocation::Print(text) => return Ok(output::stdout().write_all(text.as_bytes())?),
         Invocation::Serve(config) => config,
     };
     let _log = install_log(&config.log)?;
+    let reloader = Reloader::default();
+    reread_on_hangup(flags, reloader.clone())?;
     log_build_notice();
     allocator::start_returning_memory()?;
-    serve(*config).inspect_err(|error| {
+    serve(*config, reloader).inspect_err(|error| {
         tracing::error!(target: FATAL_TARGET, error = %error, "the member cannot run");
     })
 }
 
-fn serve(mut config: Config) -> Result<(), Failure> {
+fn parse(flags: &[OsString]) -> Result<Invocation, ConfigError> {
+    // Variables that are not UTF-8 cannot be settings, whose names are ASCII.
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    Invocation::parse(flags.to_vec(), variables)
+}
+
+fn reread_on_hangup(flags: Vec<OsString>, reloader: Reloader) -> Result<(), Failure> {
+    on_hangup(move || match parse(&flags) {
+        Ok(Invocation::Serve(config)) => reloader.reload(&config),
+        Ok(Invocation::Print(_)) => {}
+        Err(error) => tracing::error!(%error, "cannot reread the settings; the former ones stay"),
+    })
+}
+
+/// Calls `reread` for each SIGHUP.
+pub(crate) fn on_hangup(reread: impl Fn() + Send + 'static) -> Result<(), Failure> {
+    jangada_ops::on_hangup(reread)
+        .map_err(|error| Failure::Failed(format!("SIGHUP cannot be handled: {error}")))
+}
+
+fn serve(mut config: Config, reloader: Reloader) -> Result<(), Failure> {
     let failure = |error| match error {
         RunError::Config(error) => error.into(),
         error => Failure::Failed(error.to_string()),
@@ -56,7 +76,7 @@ fn serve(mut config: Config) -> Result<(), Failure> {
         let members = discovery_service::members(&config, service)?;
         config.set_initial_members(&members)?;
     }
-    jangada_server::run(config).map_err(failure)
+    jangada_server::run(config, reloader).map_err(failure)
 }
 
 /// Sends SIGTERM to this process when its parent ends, if [`PARENT_VARIABLE`] is set.

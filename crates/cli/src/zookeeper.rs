@@ -193,6 +193,7 @@ fn serve(config: Config, level: LogLevel) -> Result<(), Failure> {
     server::stop_with_parent()?;
     let log = LogConfig { level, format: LogFormat::Console, outputs: vec!["stderr".to_owned()] };
     let _log = install_log(&log)?;
+    server::on_hangup(|| tracing::info!("SIGHUP changes nothing; zoo.cfg is read at a start"))?;
     server::log_build_notice();
     allocator::start_returning_memory()?;
     jangada_zookeeper::run(config).map_err(|error| {

@@ -432,3 +432,76 @@ fn the_checks_of_a_node_do_not_depend_on_other_instances_of_its_services() {
     consul.register(1, "critical");
     assert!(index(&consul) > first);
 }
+
+impl Consul {
+    fn body(&self, query: queries::Query) -> Value {
+        let view = self.runtime.block_on(self.view(query));
+        let queries::Answer::Http { page, .. } = &view.answer else { unreachable!() };
+        serde_json::from_slice(&page.body).unwrap()
+    }
+}
+
+#[test]
+fn indexed_queries_answer_as_those_that_scan() {
+    let mut consul = Consul::within(&Limits::least());
+    let mut random = fastrand::Rng::with_seed(1);
+    let filtered = |query, text: &str| queries::Query::Filtered(Box::new(query), text.to_owned());
+    let in_state = |state: &str| queries::Query::ChecksInState(state.into(), Default::default());
+    let services = || queries::Query::Services(Default::default());
+    for round in 0..150 {
+        for _ in 0..random.usize(1..4) {
+            let (node, service) = (format!("n{}", random.u8(..6)), format!("s{}", random.u8(..3)));
+            let status = random.choice(["passing", "warning", "critical"]).unwrap();
+            let request = match random.u8(..4) {
+                0 => put("catalog/deregister", &json!({"Node": node})),
+                _ => put(
+                    "catalog/register",
+                    &json!({
+                        "Node": node,
+                        "Address": "10.0.0.1",
+                        "Service": {"Service": service, "Tags": [format!("t{}", random.u8(..3))]},
+                        "Check": {"Name": service, "ServiceID": service, "Status": status},
+                    }),
+                ),
+            };
+            assert!(consul.answer(request));
+        }
+        if round % 7 == 0 {
+            let revision = jangada_store::Store::store(&consul.member.api).read().revision();
+            consul.member.api.apply(&jangada_kv::Command::Compact { revision, physical: true });
+        }
+
+        assert_eq!(consul.body(services()), consul.body(filtered(services(), "ServicePort != 1")));
+        for state in ["warning", "critical"] {
+            let scanned = filtered(in_state("any"), &format!("Status == {state}"));
+            assert_eq!(consul.body(in_state(state)), consul.body(scanned));
+        }
+    }
+}
+
+#[test]
+fn a_change_makes_indexed_queries_read_a_bounded_number_of_records() {
+    let visits_with = |nodes| {
+        let mut consul = Consul::within(&Limits::least());
+        let register = |consul: &mut Consul, node: usize, status: &str| {
+            let entry = json!({
+                "Node": format!("n{node}"),
+                "Address": "10.0.0.1",
+                "Service": {"Service": "web"},
+                "Check": {"Name": "alive", "ServiceID": "web", "Status": status},
+            });
+            assert!(consul.answer(put("catalog/register", &entry)));
+        };
+        let ask = |consul: &Consul| {
+            consul.body(queries::Query::Services(Default::default()));
+            consul.body(queries::Query::ChecksInState("critical".into(), Default::default()))
+        };
+        (0..nodes).for_each(|node| register(&mut consul, node, "passing"));
+        ask(&consul);
+        register(&mut consul, nodes, "critical");
+
+        let allocated = allocation_counter::measure(|| assert!(ask(&consul)[0].is_object()));
+        allocated.count_total
+    };
+    assert!(visits_with(1000) < 2 * visits_with(100));
+}

@@ -34,6 +34,7 @@ mod service;
 mod settings;
 mod state;
 mod storage;
+pub mod summaries;
 
 pub use checks::{NetworkProber, Outcome, Prober};
 pub use leader::{CallLeader, REPEATED_PROBES_TAG};

@@ -29,6 +29,10 @@ use crate::settings::Settings;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Remote(pub(crate) SocketAddr);
 
+/// The name in a client's certificate, as an extension of a request that no other site can send.
+#[derive(Clone, Debug)]
+pub(crate) struct CommonName(pub(crate) Box<str>);
+
 /// The state that a request's handler works with. `share` and `caller` belong to its connection,
 /// and the rest to the member.
 #[derive(Clone, Debug)]

@@ -29,14 +29,14 @@ pub mod methods;
 mod metrics;
 mod protocol;
 pub mod settings;
-mod ui;
+pub mod ui;
 
 #[cfg(test)]
 mod api_tests;
 
 pub use api_service::ApiService;
 pub use grpc::cluster::CATCH_UP_METADATA;
-pub use grpc::maintenance::VERSION_METADATA;
+pub use grpc::maintenance::{HOLDS_VERSION_METADATA, VERSION_METADATA};
 pub use http_common::StreamBody;
 pub use jangada_etcd_proto as proto;
 pub use jwt::{Jwt, JwtError};

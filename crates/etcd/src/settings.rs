@@ -2,9 +2,23 @@
 
 use std::time::Duration;
 
-use jangada_listen::{BrowserGuard, Limits};
+use jangada_kv::ReadHandle;
+use jangada_kv::auth::AuthInfo;
+use jangada_listen::{BrowserGuard, Limits, Share};
 
 use crate::jwt::Jwt;
+
+/// Returns JSON with what a user may see of the things that a search text selects. It may block.
+pub type CatalogSummary = fn(&ReadHandle, &Share, AuthInfo, &str) -> Result<String, String>;
+
+/// The summaries of Consul's data.
+#[derive(Clone, Copy, Debug)]
+pub struct CatalogSummaries {
+    /// The services whose names begin with the text.
+    pub services: CatalogSummary,
+    /// The locked keys that contain the text.
+    pub locks: CatalogSummary,
+}
 
 /// How many bytes beyond the request limit the transport accepts, as in etcd. A slightly larger
 /// request thus gets the error about requests, not the one about messages.
@@ -50,7 +64,7 @@ pub enum UiMode {
 }
 
 /// The API's settings.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct Settings {
     /// The reported versions.
     pub version: Versions,
@@ -89,6 +103,10 @@ pub struct Settings {
     pub grpc_gateway: bool,
     /// What the web UI may do (`--ui`). It is served only together with the gateway.
     pub ui: UiMode,
+    /// How the web UI gets the services and locks of Consul's API.
+    pub catalog: Option<CatalogSummaries>,
+    /// What `jangada doctor` checks of the server's flags and files.
+    pub installation: jangada_ops::health::Installation,
     /// Which web pages may send requests (`--cors` and `--host-whitelist`).
     pub browsers: BrowserGuard,
     /// Authentication: tokens and passwords.
@@ -156,6 +174,8 @@ impl Default for Settings {
             strict_reconfig: true,
             learners_max: 1,
             grpc_gateway: true,
+            installation: Default::default(),
+            catalog: None,
             ui: UiMode::Read,
             browsers: BrowserGuard::default(),
             auth: AuthSettings::default(),

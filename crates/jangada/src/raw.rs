@@ -57,8 +57,9 @@ pub use crate::machine::versions::{
 pub use crate::machine::{ApplyResult, BatchEnd, NextTimer, Placement, StateMachine, is_timer};
 pub use crate::member::log::metadata::{Divergence, DivergenceCause, Quarantine};
 pub use crate::member::{
-    ChangeError, Consent, FirstStartWait, LeaderCall, LeaderCallError, LeaderCaller, Options,
-    SpaceReport, Stage, StageObserver, StartError, StartupWarning, Status, StopReason, Witnesses,
+    ChangeError, Consent, Election, FirstStartWait, LeaderCall, LeaderCallError, LeaderCaller,
+    Options, SpaceReport, Stage, StageObserver, StartError, StartupWarning, Status, StopReason,
+    Witnesses,
 };
 pub use crate::runtime::local::{LocalCluster, LocalMembers};
 pub use crate::runtime::{

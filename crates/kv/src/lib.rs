@@ -80,7 +80,7 @@ pub use lease::LeaseChange;
 pub use machine::defragment::{DefragmentStatus, Defragmentation};
 pub use machine::export::Export;
 pub use machine::list_part::ListPart;
-pub use machine::outline::KeyOutline;
+pub use machine::outline::{KeyOutline, ValueLengths};
 pub use machine::prefetch::{Prefetch, PrefetchPlan, Prefetched};
 pub use machine::read_handle::{ReadGuard, ReadHandle};
 pub use machine::restoring::Restoration;

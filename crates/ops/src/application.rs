@@ -40,6 +40,11 @@ pub trait Application: Send + Sync + 'static {
     /// Whether writes are refused because the state has exceeded its quota.
     fn is_over_quota(&self) -> bool;
 
+    /// The alarms that are raised, each as a sentence.
+    fn alarms(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Bytes of applied changes that are not persisted yet.
     fn lag_bytes(&self) -> u64;
 

@@ -61,6 +61,8 @@ pub struct Status {
     pub is_quarantined: bool,
     /// Whether it may have lost entries or votes, and does not count for a quorum yet.
     pub is_recovering: bool,
+    /// Whether it holds the cluster version.
+    pub holds_version: bool,
     /// Leader changes since the start.
     pub leader_changes: u64,
     /// Proposals in flight.
@@ -108,6 +110,9 @@ impl Status {
 pub trait Cluster {
     /// The member's current status.
     fn status(&self) -> Status;
+
+    /// What `jangada doctor` checks of this member's state.
+    fn health(&self) -> crate::health::Health;
 
     /// Resolves when this member has applied everything that was committed before the call. A read
     /// of its state is linearizable from then on (thesis §6.4).

@@ -1,12 +1,14 @@
-//! Tells the operator what a server has done to its cluster: in the log, the audit log, the metrics
-//! and the web UI.
+//! Tells the operator what a server has done to its cluster: in the log, the audit log, the
+//! metrics, the web UI and `jangada events`.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
 use std::sync::{Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
 
 use crate::audit::AuditLog;
+use crate::events::{self, Event};
 use crate::prometheus::{Expose, Exposition, Kind};
 use crate::timestamp::unix_ms;
 
@@ -50,10 +52,21 @@ pub enum EventKind {
     HandBack,
     /// This server cannot keep the system that it has replaced from starting on outdated files.
     Unfenced,
+    /// A fault or a start has caused an election. This kind and the following ones are only
+    /// [noted](Journal::note), so no report has them.
+    Election,
+    /// An operator's action or setting has moved the leadership.
+    Handover,
+    /// A member was added, promoted, moved or removed.
+    Membership,
+    /// An alarm, a lost quorum or another trouble has begun or ended.
+    Alarm,
+    /// A restore, a forced recovery or a rollback has begun a new history.
+    Recovery,
 }
 
 impl EventKind {
-    const ALL: [EventKind; 10] = [
+    const ALL: [EventKind; 15] = [
         EventKind::Bootstrap,
         EventKind::Restore,
         EventKind::Import,
@@ -64,6 +77,11 @@ impl EventKind {
         EventKind::MajorityLost,
         EventKind::HandBack,
         EventKind::Unfenced,
+        EventKind::Election,
+        EventKind::Handover,
+        EventKind::Membership,
+        EventKind::Alarm,
+        EventKind::Recovery,
     ];
 
     /// The event's name in the metrics and the audit log.
@@ -79,6 +97,11 @@ impl EventKind {
             EventKind::MajorityLost => "majority_lost",
             EventKind::HandBack => "hand_back",
             EventKind::Unfenced => "unfenced",
+            EventKind::Election => "election",
+            EventKind::Handover => "handover",
+            EventKind::Membership => "membership",
+            EventKind::Alarm => "alarm",
+            EventKind::Recovery => "recovery",
         }
     }
 
@@ -103,17 +126,31 @@ pub struct Notice {
     pub text: String,
 }
 
+impl Notice {
+    /// Whether it tells of a state that lasts until an operator acts.
+    pub(crate) fn needs_an_operator(&self) -> bool {
+        self.kind.is_none_or(|kind| kind.shown_ms() == 0)
+    }
+}
+
 /// The events of one process.
 #[derive(Debug, Default)]
 pub struct Journal {
     audit_log: Option<AuditLog>,
     state: Mutex<State>,
+    /// Held while the events are written to their file.
+    saving: Mutex<()>,
 }
 
 /// Times are Unix milliseconds.
 #[derive(Debug, Default)]
 struct State {
     totals: BTreeMap<EventKind, Total>,
+    /// The events for `jangada events`, also those of earlier runs.
+    events: Vec<Event>,
+    /// How often they have changed, and how many of those changes are saved.
+    changes: u64,
+    saved_changes: u64,
     /// The events for the web UI, each with the time until which it is shown.
     recent: VecDeque<(u64, Notice)>,
     /// The observed states, by their kind and the server at which they were observed.
@@ -124,6 +161,22 @@ struct State {
     own_wait: Option<String>,
     /// When `waits` was last set.
     waits_confirmed_ms: u64,
+}
+
+impl State {
+    /// Adds an event of this moment, and returns whether it is new.
+    fn add(&mut self, kind: EventKind, event: Event) -> bool {
+        let event = Event { time_ms: unix_ms(), kind: kind.name().to_owned(), ..event };
+        let is_new = events::keep(&mut self.events, event);
+        self.changes += u64::from(is_new);
+        is_new
+    }
+
+    fn count(&mut self, kind: EventKind) {
+        let total = self.totals.entry(kind).or_default();
+        total.count += 1;
+        total.last_ms = unix_ms();
+    }
 }
 
 /// How often one kind of event has happened, and when it last did.
@@ -156,7 +209,7 @@ impl Journal {
     /// A journal that also writes to `audit_log`.
     #[must_use]
     pub fn new(audit_log: Option<AuditLog>) -> Journal {
-        Journal { audit_log, state: Mutex::default() }
+        Journal { audit_log, ..Journal::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -169,8 +222,8 @@ impl Journal {
             EventKind::SplitBrain | EventKind::MajorityLost | EventKind::Unfenced => {
                 tracing::error!("{text}");
             }
-            // A move loses nothing, and the operator has asked for it.
-            EventKind::Import => tracing::info!("{text}"),
+            // Neither loses anything, and the operator has asked for them.
+            EventKind::Bootstrap | EventKind::Import => tracing::info!("{text}"),
             _ => tracing::warn!("{text}"),
         }
         if let Some(log) = &self.audit_log {
@@ -182,18 +235,78 @@ impl Journal {
         }
 
         let mut state = self.state();
-        let now_ms = unix_ms();
-        let total = state.totals.entry(event).or_default();
-        total.count += 1;
-        total.last_ms = now_ms;
+        state.count(event);
+        state.add(event, Event { text: text.clone(), ..Event::default() });
 
         if event.shown_ms() > 0 {
             if state.recent.len() == SHOWN_MAX {
                 state.recent.pop_front();
             }
-            let until_ms = now_ms.saturating_add(event.shown_ms());
+            let until_ms = unix_ms().saturating_add(event.shown_ms());
             state.recent.push_back((until_ms, Notice { kind: Some(event), text }));
         }
+    }
+
+    /// Notes an event that has its own lines in the log. An `id` is equal on all members.
+    pub(crate) fn note(&self, kind: EventKind, text: String, id: Option<String>) {
+        let mut state = self.state();
+        // An election counts only on the member that has begun it, which knows if it was planned.
+        if state.add(kind, Event { text, id, ..Event::default() }) && kind != EventKind::Election {
+            state.count(kind);
+        }
+    }
+
+    /// As [`Journal::note`], on the member that knows the cause.
+    pub(crate) fn note_cause(&self, kind: EventKind, text: String, id: String, cause: String) {
+        let mut state = self.state();
+        if state.add(kind, Event { text, id: Some(id), cause: Some(cause), ..Event::default() }) {
+            state.count(kind);
+        }
+    }
+
+    /// The events of this server, the oldest first.
+    #[must_use]
+    pub fn events(&self) -> Vec<Event> {
+        // A new member is known by its ID for a while before it has published its name.
+        let named = |event: &Event| {
+            let text = crate::names::add_names(&event.text).unwrap_or_else(|| event.text.clone());
+            Event { text, ..event.clone() }
+        };
+        self.state().events.iter().map(named).collect()
+    }
+
+    /// Takes in the events that a file has. A new member has no file yet, so all are saved again.
+    pub(crate) fn add_earlier(&self, earlier: Vec<Event>) {
+        let mut state = self.state();
+        for event in std::mem::replace(&mut state.events, earlier) {
+            state.changes += u64::from(events::keep(&mut state.events, event));
+        }
+    }
+
+    pub(crate) fn has_unsaved_events(&self) -> bool {
+        let state = self.state();
+        state.changes > state.saved_changes
+    }
+
+    /// Passes the events to `write`, as JSON.
+    pub(crate) fn save_events(
+        &self,
+        write: impl FnOnce(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let _saving = self.saving.lock().expect("writing a file does not panic");
+        let (bytes, changes) = {
+            let state = self.state();
+            (serde_json::to_vec(&state.events)?, state.changes)
+        };
+        write(&bytes)?;
+        self.state().saved_changes = changes;
+        Ok(())
+    }
+
+    /// Whether this process has recorded a bootstrap of any kind.
+    pub(crate) fn has_begun_a_cluster(&self) -> bool {
+        let kinds = [EventKind::Bootstrap, EventKind::Restore, EventKind::Import];
+        kinds.into_iter().any(|kind| self.count(kind) > 0)
     }
 
     /// Records that this start has `--force-new-cluster`.
@@ -288,7 +401,7 @@ impl Expose for Journal {
 
         let totals = self.state().totals.clone();
         let total_of = |kind| totals.get(&kind).copied().unwrap_or_default();
-        let help = "Bootstraps, restores, replacements and split brains seen by this process.";
+        let help = "Events that this process has seen. An election counts where it has begun.";
         let mut family = exposition.family("jangada_cluster_events_total", Kind::Counter, help);
         for kind in EventKind::ALL {
             family.sample(&[("event", kind.name())], total_of(kind).count);

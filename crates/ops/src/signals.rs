@@ -1,4 +1,4 @@
-//! The signals that stop a server: SIGTERM and SIGINT.
+//! The signals of a server: SIGTERM and SIGINT stop it, and SIGHUP makes it reread its settings.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -28,4 +28,19 @@ impl Signals {
             _ = self.interrupt.recv() => {}
         }
     }
+}
+
+/// Calls `reread` on a thread of its own for each SIGHUP, which then no longer ends the process.
+///
+/// # Errors
+/// The system refuses a handler or a thread.
+pub fn on_hangup(reread: impl Fn() + Send + 'static) -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let mut hangups = runtime.block_on(async { signal(SignalKind::hangup()) })?;
+    let wait = move || {
+        while runtime.block_on(hangups.recv()).is_some() {
+            reread();
+        }
+    };
+    std::thread::Builder::new().name("hangup".to_owned()).spawn(wait).map(drop)
 }

@@ -7,6 +7,6 @@ pub mod etcd_file;
 mod member;
 
 pub use member::{
-    FormerMember, InitOffer, Restoration, Restored, RunError, StoppedMember, has_data, read_secret,
-    restore, run,
+    FormerMember, InitOffer, Reloader, Restoration, Restored, RunError, StoppedMember, has_data,
+    read_secret, restore, run,
 };

@@ -120,6 +120,17 @@ impl Application for LocalStore {
         self.options.store.read().is_raised(AlarmKind::NoSpace)
     }
 
+    fn alarms(&self) -> Vec<String> {
+        let describe = |alarm: jangada_kv::Alarm| match alarm.kind {
+            AlarmKind::NoSpace => "the alarm NOSPACE is raised".to_owned(),
+            _ => {
+                let member = jangada_ops::names::name_of(alarm.member);
+                format!("the alarm CORRUPT is raised for {member}")
+            }
+        };
+        self.options.store.read().alarms().into_iter().map(describe).collect()
+    }
+
     fn lag_bytes(&self) -> u64 {
         self.options.store.engine_lag_bytes()
     }

@@ -322,7 +322,7 @@ async fn run_member(
     }
     let handle = opened.handle();
     let mut member = spawn_local(opened.run());
-    spawn_tasks(context)?;
+    spawn_tasks(context, folder)?;
     let duties = async {
         if let Err(stop_cause) = servers.joiner.check_start(context.member()).await {
             return Ok(Some(stop_cause));
@@ -355,6 +355,7 @@ async fn run_member(
         Some(ended) => ended,
         None => member.await,
     };
+    jangada_ops::save_last_events(context.member(), &folder.directory().member()).await;
     match (ended.map_err(io::Error::other)?, stop_cause) {
         (Err(error), _) => Ok(Ending::Member(error.into())),
         (Ok(()), Some(stop_cause)) => Ok(Ending::Member(stop_cause.into())),
@@ -492,7 +493,7 @@ fn open(
 
 /// Starts the member's background tasks: those of `jangada-ops`, and those for sessions,
 /// containers and backups.
-fn spawn_tasks(context: &Arc<Context>) -> Result<(), RunError> {
+fn spawn_tasks(context: &Arc<Context>, folder: &Folder) -> Result<(), RunError> {
     let member = context.member();
     let mut router = LeaderCallRouter::default();
     let spawner: Spawn = Rc::new(|task| drop(spawn_local(task)));
@@ -504,8 +505,8 @@ fn spawn_tasks(context: &Arc<Context>) -> Result<(), RunError> {
         tasks::take_over(Arc::clone(&successor), call)
     });
     spawner(router.into_task(member.handle().clone(), Rc::clone(&spawner)));
-    let monitored =
-        Monitored { certificates: Vec::new(), security: context.security.clone(), has_page: false };
+    let (folder, security) = (folder.directory().member(), context.security.clone());
+    let monitored = Monitored { folder, certificates: Vec::new(), security, has_page: false };
     drop(jangada_ops::spawn_monitors(member, monitored));
 
     spawn(context, async |context| tasks::follow_leaders(&context).await);

@@ -69,6 +69,19 @@ tests:
           - {labels: '{alertname="JangadaMajorityLost"}', value: 1}
       - {expr: ALERTS, eval_time: 2h, exp_samples: []}
 
+  - name: elections raise an alert, and handovers do not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="jangada"}', values: 1x90}
+      - {series: 'jangada_cluster_events_total{job="jangada",event="handover"}', values: 0+1x90}
+      - {series: 'jangada_cluster_events_total{job="jangada",event="election"}', values: 0x30 1+1x60}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 30m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples:
+          - {labels: '{alertname="JangadaFrequentElections"}', value: 1}
+
   - name: all members are gone
     interval: 1m
     input_series:

@@ -1,4 +1,6 @@
-//! A headless Chromium, driven through WebDriver (<https://www.w3.org/TR/webdriver2/>).
+//! A headless browser, driven through WebDriver (<https://www.w3.org/TR/webdriver2/>).
+//!
+//! It is Chromium, or Firefox if `JANGADA_FIREFOX` is set. Only Chromium has logs and `devtools`.
 
 #![allow(dead_code, reason = "every page uses another part of this")]
 
@@ -44,17 +46,11 @@ pub(crate) struct Browser {
 
 impl Browser {
     pub(crate) async fn start() -> Option<Browser> {
-        let (Some(chromium), Some(driver)) = (on_path("chromium"), on_path("chromedriver")) else {
-            skip("chromium or chromedriver");
-            return None;
-        };
-        let profile = TempDir::new().expect("a temporary folder can be made");
-        let port = free_port();
-        let mut command = Command::new(driver);
-        // Lets one signal end all of the browser's processes.
-        command.arg(format!("--port={port}")).env("TMPDIR", profile.path()).process_group(0);
-        let driver = Process::start("chromedriver", command, &profile.path().join("driver.log"));
-        until(async || TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
+        if std::env::var_os("JANGADA_FIREFOX").is_some() {
+            let options = |binary| json!({"binary": binary, "args": ["-headless"]});
+            let capabilities = |binary| json!({"moz:firefoxOptions": options(binary)});
+            return Browser::drive("firefox-esr", "geckodriver", capabilities).await;
+        }
 
         let mut arguments = vec![
             "--headless",
@@ -71,17 +67,42 @@ impl Browser {
         if geteuid().is_root() {
             arguments.push("--no-sandbox");
         }
-        let capabilities = json!({"capabilities": {"alwaysMatch": {
-            "goog:chromeOptions": {"binary": chromium, "args": arguments},
-            "goog:loggingPrefs": {"browser": "ALL", "performance": "ALL"},
-            "timeouts": {"script": WAIT_LIMIT.as_secs() * 1000},
-        }}});
-        let driver_url = format!("http://127.0.0.1:{port}");
-        let mut browser = Browser { driver, driver_url, session: String::new(), _profile: profile };
-        let session = browser.command("", capabilities).await;
-        browser.session = format!("/{}", session["sessionId"].as_str().expect("an ID is text"));
+        let capabilities = |binary| {
+            json!({
+                "goog:chromeOptions": {"binary": binary, "args": arguments},
+                "goog:loggingPrefs": {"browser": "ALL", "performance": "ALL"},
+            })
+        };
+        let browser = Browser::drive("chromium", "chromedriver", capabilities).await?;
         browser.resize(1280, 800).await;
         browser.prefer("light").await;
+        Some(browser)
+    }
+
+    async fn drive(
+        browser: &str,
+        driver: &str,
+        capabilities: impl FnOnce(PathBuf) -> Value,
+    ) -> Option<Browser> {
+        let (Some(binary), Some(program)) = (on_path(browser), on_path(driver)) else {
+            skip(&format!("{browser} or {driver}"));
+            return None;
+        };
+        let profile = TempDir::new().expect("a temporary folder can be made");
+        let port = free_port();
+        let mut command = Command::new(program);
+        // Lets one signal end all of the browser's processes.
+        command.arg(format!("--port={port}")).env("TMPDIR", profile.path()).process_group(0);
+        let driver = Process::start(driver, command, &profile.path().join("driver.log"));
+        until(async || TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
+
+        let mut capabilities = capabilities(binary);
+        capabilities["timeouts"] = json!({"script": WAIT_LIMIT.as_secs() * 1000});
+        let driver_url = format!("http://127.0.0.1:{port}");
+        let mut browser = Browser { driver, driver_url, session: String::new(), _profile: profile };
+        let request = json!({"capabilities": {"alwaysMatch": capabilities}});
+        let session = browser.command("", request).await;
+        browser.session = format!("/{}", session["sessionId"].as_str().expect("an ID is text"));
         Some(browser)
     }
 
@@ -99,7 +120,8 @@ impl Browser {
         until(async || {
             let value = self.run(&script).await;
             if value.is_null() && started.elapsed() > WAIT_LIMIT {
-                let (text, log) = (self.text("body").await, self.log("browser").await);
+                let log = self.try_command("/se/log", json!({"type": "browser"})).await.ok();
+                let text = self.text("body").await;
                 panic!("never true: {expression}\nthe page shows:\n{text}\nits console: {log:#?}");
             }
             Some(value).filter(|value| !value.is_null())

@@ -26,22 +26,22 @@ const PAGE_HEADER: (&str, &str) = ("jangada-page", "1");
 
 const MARKUP: &str = "<img src=x onerror=\"window.ran=1\"><script>window.ran=1</script>";
 
-fn base64(text: &str) -> String {
+pub(super) fn base64(text: &str) -> String {
     BASE64_STANDARD.encode(text)
 }
 
 #[derive(Clone)]
-struct Api {
-    url: String,
+pub(super) struct Api {
+    pub(super) url: String,
     token: Option<String>,
 }
 
 impl Api {
-    fn of(cluster: &Cluster, member: usize) -> Api {
+    pub(super) fn of(cluster: &Cluster, member: usize) -> Api {
         Api { url: cluster.members[member].client_url.clone(), token: None }
     }
 
-    async fn log_in(&self, name: &str) -> Api {
+    pub(super) async fn log_in(&self, name: &str) -> Api {
         let response = self.call("auth/authenticate", json!({"name": name, "password": "x"})).await;
         Api { url: self.url.clone(), token: response["token"].as_str().map(Into::into) }
     }
@@ -56,18 +56,18 @@ impl Api {
         self.ask("GET", path, String::new()).await
     }
 
-    async fn call(&self, method: &str, request: Value) -> Value {
+    pub(super) async fn call(&self, method: &str, request: Value) -> Value {
         let response = self.ask("POST", &format!("/v3/{method}"), request.to_string()).await;
         assert_eq!(response.status, 200, "{method}: {response:?}");
         response.json()
     }
 
-    async fn put(&self, key: &str, value: &str, lease: i64) {
+    pub(super) async fn put(&self, key: &str, value: &str, lease: i64) {
         self.call("kv/put", json!({"key": base64(key), "value": base64(value), "lease": lease}))
             .await;
     }
 
-    async fn grant(&self, lease: i64) {
+    pub(super) async fn grant(&self, lease: i64) {
         self.call("lease/grant", json!({"ID": lease, "TTL": 900})).await;
     }
 
@@ -93,7 +93,7 @@ async fn wait_for_role(browser: &Browser, cluster: &Cluster, member: usize, role
     browser.wait_for_text(&format!("{} .badge", card(cluster, member)), role).await;
 }
 
-async fn visit(browser: &Browser, fragment: &str, text: &str) {
+pub(super) async fn visit(browser: &Browser, fragment: &str, text: &str) {
     browser.run(&format!("location.hash = {}", json!(fragment))).await;
     browser.wait_for_text("main", text).await;
 }
@@ -461,7 +461,7 @@ async fn change_a_key(browser: &Browser, cluster: &Cluster) {
     client.put_key("café", "another's").await.expect("it is served");
     browser.click("button.primary").await;
     browser.wait_for_text(".alerts", "another client has changed the key").await;
-    browser.click(".editor [type=button]").await;
+    browser.click(".editor .actions [type=button]").await;
     browser.wait_for_text(".value", "another's").await;
     browser.click(".detail button.danger").await;
     until(async || client.get_key("café").await.ok().filter(Option::is_none)).await;
@@ -480,12 +480,12 @@ async fn see_an_alarm_and_the_samples(browser: &Browser, api: &Api) {
     until(async || has_sizes(&api.get("/ui/data/history").await.json()[0]).then_some(())).await;
 }
 
-fn fast_logins() -> Plan {
+pub(super) fn fast_logins() -> Plan {
     Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4)
 }
 
 /// `ada` may read `app/`, but not `secret/`.
-async fn with_users(plan: Plan) -> (Cluster, Api) {
+pub(super) async fn with_users(plan: Plan) -> (Cluster, Api) {
     let cluster = plan.start().await;
     let api = Api::of(&cluster, 0);
     api.grant(0xe0e0).await;
@@ -546,7 +546,7 @@ fn a_user_sees_only_what_its_roles_allow() {
         visit(&browser, "keys?key=app/key", "app value").await;
         assert!(!browser.text("main").await.contains("Delete"), "the page is read-only");
         browser.assert_clean(&api.url).await;
-        visit(&browser, "keys?key=secret/key", "permission denied").await;
+        visit(&browser, "keys?key=secret/key", "Your roles may not read this key").await;
 
         root.call("auth/user/changepw", json!({"name": "ada", "password": "y"})).await;
         browser.wait_for_text("main", "Your login has ended").await;

@@ -1,4 +1,4 @@
-//! The pages of the binary, in a real Chromium.
+//! The pages of the binary, in a real browser.
 //!
 //! `JANGADA_REWRITE=1` updates `docs/screenshots`.
 
@@ -6,3 +6,4 @@ pub(crate) mod browser;
 mod foreign;
 mod live;
 mod play;
+mod truth;

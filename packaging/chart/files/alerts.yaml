@@ -33,13 +33,13 @@ groups:
           description: Read its /readyz, and check the network between the peer ports.
       - alert: JangadaFrequentElections
         expr: >-
-          max by (namespace, job)
-          (increase(etcd_server_leader_changes_seen_total{job="jangada"}[15m])) > 5
+          sum by (namespace, job)
+          (increase(jangada_cluster_events_total{job="jangada",event="election"}[15m])) > 5
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The leader of {{ $labels.job }} keeps changing.
-          description: Search the members' logs for "an election begins", which names the cause.
+          description: Run `jangada events`, which names the cause of each election.
       - alert: JangadaAlarm
         expr: >-
           max by (namespace, job, alarm_type) (etcd_debugging_server_alarms{job="jangada"}) > 0
@@ -47,7 +47,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The alarm {{ $labels.alarm_type }} stops the writes of {{ $labels.job }}.
-          description: The web UI of any member says what to do.
+          description: Run `jangada doctor`. For NOSPACE, `jangada du` shows what fills the store.
       - alert: JangadaQuotaNearlyReached
         expr: >-
           etcd_mvcc_db_total_size_in_use_in_bytes{job="jangada"}
@@ -56,7 +56,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota."
-          description: The view Usage of the web UI shows what fills it.
+          description: Run `jangada du`, which shows what fills it.
       - alert: JangadaPrefixNearlyFull
         expr: >-
           max by (namespace, job, prefix) (
@@ -74,7 +74,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The keys of {{ $labels.instance }} will soon fill its memory.
-          description: Delete keys and compact, or give the member more memory.
+          description: See `jangada du`. Delete keys and compact, or give the member more memory.
       - alert: JangadaDiskFull
         expr: max by (namespace, job, server_id) (jangada_disk_full{job="jangada"}) == 1
         for: 1m
@@ -98,7 +98,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} rejects clients at its limit of {{ $labels.limit }}."
-          description: The view Clients of its web UI names them.
+          description: Run `jangada top`, which shows who loads the cluster.
       - alert: JangadaBackupOverdue
         expr: >-
           min by (namespace, job) (jangada_backup_age_seconds{job="jangada"}

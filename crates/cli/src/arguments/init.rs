@@ -7,6 +7,7 @@ use clap::Args;
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
 Examples:
+  jangada init --admin-dir admin                   after 'jangada setup'
   jangada init --endpoints 10.0.0.1:2379 --cluster-secret-file secret
   jangada init --data-dir /var/lib/jangada         on a server's own machine
   jangada init --data-dir /var/lib/jangada --without m3

@@ -61,6 +61,7 @@ impl MakeMirror {
         let (cacert, cert, key) = (cacert.clone(), cert.clone(), key.clone());
         Client {
             endpoints: self.destination.clone(),
+            admin_dir: None,
             output: source.output,
             timeout: source.timeout,
             discover: Discover::default(),

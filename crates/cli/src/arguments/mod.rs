@@ -1,8 +1,10 @@
 //! The command line's syntax, except for the server's flags, which have their own table.
 
+pub(crate) mod admin_dir;
 mod agent;
 mod auth;
 mod cert;
+mod diagnosis;
 mod discovery;
 mod gateway;
 mod init;
@@ -13,6 +15,7 @@ mod migrate;
 mod mirror;
 mod quotas;
 mod recovery;
+pub(crate) mod setup;
 mod support;
 mod tls;
 mod variables;
@@ -33,6 +36,7 @@ pub(crate) use auth::{
     UserAdd, UserCommand,
 };
 pub(crate) use cert::{Cert, CertCommand};
+pub(crate) use diagnosis::{DOCTOR_AFTER_HELP, Du, Events, Top};
 pub(crate) use discovery::Discover;
 pub(crate) use gateway::{Gateway, GatewayStart};
 pub(crate) use init::Init;
@@ -48,6 +52,7 @@ pub(crate) use migrate::{MIGRATE_AFTER_HELP, Migrate};
 pub(crate) use mirror::{MIRROR_AFTER_HELP, MakeMirror};
 pub(crate) use quotas::{Quota, QuotaCommand};
 pub(crate) use recovery::{RECOVER_AFTER_HELP, Recover, UNDELETE_AFTER_HELP, Undelete};
+pub(crate) use setup::{CaStep, Setup, SetupCommand};
 pub(crate) use support::Support;
 pub(crate) use tls::Tls;
 pub(crate) use watch::{LeftOut, WATCH_AFTER_HELP, Watch};
@@ -55,6 +60,7 @@ pub(crate) use watch::{LeftOut, WATCH_AFTER_HELP, Watch};
 /// Flags that may precede a command; any other flag there is the server's.
 pub(crate) const CLIENT_FLAGS: &[&str] = &[
     "endpoints",
+    "admin-dir",
     "output",
     "o",
     "write-out",
@@ -80,20 +86,27 @@ impl Command {
         match self {
             Command::Server { .. } | Command::Dev(_) | Command::Completion(_) => false,
             Command::ZooKeeper(_) | Command::Version | Command::Cert(_) => false,
-            Command::Log(_) | Command::Agent(_) => false,
+            Command::Log(_) | Command::Agent(_) | Command::Setup(_) => false,
             Command::Snapshot(snapshot) => matches!(snapshot.command, SnapshotCommand::Save { .. }),
             _ => true,
         }
     }
 
+    /// Whether the command would use `--user`. The others must not ask for its password.
+    pub(crate) fn logs_in(&self) -> bool {
+        !matches!(self, Command::Gateway(_) | Command::Ui(_))
+    }
+
     /// The IDs of the connection options that this server would seem to enforce, but has no use
     /// for.
     pub(crate) fn misleading_options(&self) -> &'static [&'static str] {
-        const ALL: [&str; 6] =
-            ["user", "password", "tls-cacert", "tls-cert", "tls-key", "endpoints"];
+        const ALL: [&str; 7] =
+            ["user", "password", "admin-dir", "tls-cacert", "tls-cert", "tls-key", "endpoints"];
         match self {
             Command::Server { .. } | Command::Dev(_) | Command::ZooKeeper(_) => &ALL,
-            Command::Agent(_) | Command::Gateway(_) => &ALL[..2],
+            Command::Setup(_) => &ALL,
+            Command::Agent(_) => &ALL[..3],
+            Command::Gateway(_) => &ALL[..2],
             _ => &[],
         }
     }
@@ -145,6 +158,10 @@ pub struct Client {
     #[arg(long, global = true, value_delimiter = ',', value_name = "LIST",
           help_heading = CONNECTION, display_order = GLOBAL_ORDER - 1)]
     pub(crate) endpoints: Vec<String>,
+    /// Directory of 'jangada setup' with the endpoints and a certificate; or JANGADA_ADMIN_DIR
+    #[arg(id = "admin-dir", long = "admin-dir", global = true, value_name = "DIR",
+          help_heading = CONNECTION, display_order = GLOBAL_ORDER - 1)]
+    pub(crate) admin_dir: Option<PathBuf>,
     /// Output format: simple, table or json [default: simple]
     #[arg(long, short, alias = "write-out", short_alias = 'w', global = true, value_enum,
           value_name = "FORMAT", hide_possible_values = true, display_order = GLOBAL_ORDER)]
@@ -204,6 +221,7 @@ impl Client {
     pub(crate) fn of(endpoints: Vec<String>, timeout: Duration) -> Client {
         Client {
             endpoints,
+            admin_dir: None,
             output: None,
             timeout,
             discover: Discover::default(),
@@ -236,10 +254,7 @@ impl Client {
         if !self.endpoints.is_empty() {
             return self.endpoints.clone();
         }
-        ["JANGADA_ENDPOINTS", "ETCDCTL_ENDPOINTS"]
-            .iter()
-            .filter_map(|variable| std::env::var(variable).ok())
-            .find(|list| !list.trim().is_empty())
+        variables::text("ENDPOINTS")
             .unwrap_or_else(|| "127.0.0.1:2379".to_owned())
             .split(',')
             .map(|endpoint| endpoint.trim().to_owned())
@@ -286,6 +301,8 @@ Through a link named zkServer.sh, the program takes the commands of that
 script: start, start-foreground, stop, restart, status and version."
     )]
     ZooKeeper(ZooKeeper),
+    /// Write the files for a production cluster.
+    Setup(Setup),
     /// Let servers without data begin an empty cluster, once.
     Init(Init),
     /// Serve Consul's API on this host, and run its health checks.
@@ -453,6 +470,15 @@ Example:
 
 Members also do this automatically, and keep serving meanwhile.")]
     Defrag(Defrag),
+    /// Check a running cluster against the production checklist.
+    #[command(after_help = DOCTOR_AFTER_HELP)]
+    Doctor,
+    /// List what has happened to the cluster, and why.
+    Events(Events),
+    /// Show which prefixes fill the store.
+    Du(Du),
+    /// Show which clients load the cluster.
+    Top(Top),
     /// Check the performance of the cluster.
     Check(ClusterCheck),
     /// Create TLS certificates for members and clients.

@@ -61,6 +61,18 @@ impl Tls {
         }
     }
 
+    /// Takes those of `files` that no option names, nor a variable unless they outrank it. They are
+    /// in the order of [`Tls::alone`].
+    pub(super) fn fill_in(&mut self, files: [PathBuf; 3], outranks_variables: bool) {
+        let options =
+            [("CACERT", &mut self.cacert), ("CERT", &mut self.cert), ("KEY", &mut self.key)];
+        for ((name, option), file) in options.into_iter().zip(files) {
+            if outranks_variables || variables::text(name).is_none() {
+                option.get_or_insert(file);
+            }
+        }
+    }
+
     /// The same options, for any server.
     pub(crate) fn without_verification(&self) -> Tls {
         Tls { insecure_skip_tls_verify: true, ..self.clone() }

@@ -8,7 +8,9 @@ pub(crate) mod access;
 mod call;
 mod http_get;
 pub(crate) mod leader;
+mod members;
 pub(crate) mod pages;
+pub(crate) mod summaries;
 
 use std::collections::VecDeque;
 use std::io;

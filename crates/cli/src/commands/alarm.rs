@@ -9,7 +9,6 @@ use pb::maintenance_client::MaintenanceClient;
 use pb::{AlarmMember, AlarmRequest, AlarmResponse};
 use serde_json::{Value, json};
 
-use super::member;
 use crate::arguments::{self, Alarm, AlarmCommand, Format};
 use crate::client::Client;
 use crate::failure::Failure;
@@ -81,7 +80,7 @@ type Names = BTreeMap<u64, String>;
 
 /// The members' names by ID. Empty on failure, because the alarms are still worth printing.
 async fn names(client: &Client) -> Names {
-    let members = member::list_serializable(client).await.map(|listed| listed.members);
+    let members = client.applied_members().await.map(|listed| listed.members);
     members.unwrap_or_default().into_iter().map(|member| (member.id, member.name)).collect()
 }
 

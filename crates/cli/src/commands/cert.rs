@@ -10,8 +10,8 @@ use crate::failure::Failure;
 use crate::output;
 
 /// The default validities are those of kubeadm, whose users renew once a year.
-const CA_DAYS: u16 = 3650;
-const LEAF_DAYS: u16 = 365;
+pub(super) const CA_DAYS: u16 = 3650;
+pub(super) const LEAF_DAYS: u16 = 365;
 
 /// Writes the files and prints their paths.
 pub(crate) fn run(options: &arguments::Client, cert: &Cert) -> Result<(), Failure> {

@@ -18,7 +18,7 @@ use jangada_server::InitOffer;
 use jangada_tls::{KeyPair, PeerSecurity};
 
 use super::status::WAITING_PREFIX;
-use crate::arguments::{self, Init};
+use crate::arguments::{self, Init, admin_dir};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
@@ -39,7 +39,7 @@ pub(crate) fn run(options: &arguments::Client, init: &Init) -> Result<(), Failur
     let outcome = match &init.data_dir {
         Some(directory) => Client::block_on(order_on_disk(directory, &order, options.timeout))?,
         None => {
-            let (client, proof) = (Client::new(options), Proof::read(init)?);
+            let (client, proof) = (Client::new(options), Proof::read(options, init)?);
             let mut remote = Remote {
                 client,
                 proof,
@@ -141,15 +141,17 @@ enum Proof {
 }
 
 impl Proof {
-    fn read(init: &Init) -> Result<Proof, Failure> {
-        if let Some(path) = &init.cluster_secret_file {
-            return Ok(Proof::Secret(jangada_server::read_secret(path)?));
+    fn read(options: &arguments::Client, init: &Init) -> Result<Proof, Failure> {
+        let admin_dir = options.admin_dir().filter(|_| init.peer_cert_file.is_none());
+        let of_admin = admin_dir.map(|directory| directory.join(admin_dir::SECRET));
+        if let Some(path) = init.cluster_secret_file.clone().or(of_admin) {
+            return Ok(Proof::Secret(jangada_server::read_secret(&path)?));
         }
         let (Some(certificate), Some(key), Some(trusted)) =
             (&init.peer_cert_file, &init.peer_key_file, &init.peer_trusted_ca_file)
         else {
-            let advice = "give --cluster-secret-file or --peer-cert-file, or on a server's own \
-                          machine --data-dir";
+            let advice = "give --admin-dir, --cluster-secret-file or --peer-cert-file, or on a \
+                          server's own machine --data-dir";
             return Err(Failure::Usage(advice.to_owned()));
         };
 

@@ -23,6 +23,9 @@ use crate::output::{self, KEY_HEADING};
 /// The most bytes that are read from standard input for a value. This is above any server's limit.
 pub(crate) const VALUE_BYTES_MAX: u64 = 1 << 30;
 
+/// A table needs the widths of all its rows, so a longer list is printed as several tables.
+const TABLE_ROWS_MAX: usize = 1000;
+
 /// A client of the KV service without a limit for responses.
 pub(crate) fn kv_client(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(usize::MAX)
@@ -56,7 +59,6 @@ pub(crate) fn get(options: &arguments::Client, get: &Get) -> Result<(), Failure>
         }))
     };
     let mut out = BufWriter::new(output::stdout());
-    // A table needs the widths of all its rows.
     let mut rows = Vec::new();
     pages::print_each(range, request, |page| {
         let response = &page.response;
@@ -64,7 +66,14 @@ pub(crate) fn get(options: &arguments::Client, get: &Get) -> Result<(), Failure>
             Format::Simple => print_range(&mut out, get, response)?,
             Format::Json => print_json_page(&mut out, &page)?,
             Format::Table if get.count_only => rows.push(vec![response.count.to_string()]),
-            Format::Table => rows.extend(response.kvs.iter().map(output::key_row)),
+            Format::Table => {
+                for kv in &response.kvs {
+                    if rows.len() == TABLE_ROWS_MAX {
+                        output::print_table(KEY_HEADING, &std::mem::take(&mut rows))?;
+                    }
+                    rows.push(output::key_row(kv));
+                }
+            }
         }
         Ok(out.flush()?)
     })?;

@@ -8,7 +8,7 @@ use jangada_etcd::errors::ApiError;
 use jangada_etcd::proto::etcdserverpb as pb;
 use jangada_server::config::Url;
 use pb::cluster_client::ClusterClient;
-use pb::{Member, MemberListRequest, MemberListResponse, ResponseHeader};
+use pb::{Member, MemberListResponse, ResponseHeader};
 use serde_json::{Map, Value, json};
 use tonic::{Request, Status};
 
@@ -66,28 +66,14 @@ pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Re
 }
 
 pub(crate) async fn list(client: &Client) -> Result<MemberListResponse, Failure> {
-    list_as(client, true).await
-}
-
-/// Fetches the member list that one member has applied, even without a leader.
-pub(crate) async fn list_serializable(client: &Client) -> Result<MemberListResponse, Failure> {
-    list_as(client, false).await
-}
-
-async fn list_as(client: &Client, linearizable: bool) -> Result<MemberListResponse, Failure> {
-    client
-        .read(async |channel| {
-            let request = MemberListRequest { linearizable };
-            Ok(ClusterClient::new(channel).member_list(request).await?.into_inner())
-        })
-        .await
+    client.member_list(true).await
 }
 
 /// Resolves a member's name or hexadecimal ID. An unknown ID is accepted, because the cluster's
 /// error for it says more than ours would.
 pub(crate) async fn find(client: &Client, word: &str) -> Result<u64, Failure> {
     let id = u64::from_str_radix(word.trim_start_matches("0x"), 16).ok();
-    match (list_serializable(client).await, id) {
+    match (client.applied_members().await, id) {
         (Ok(response), _) => named(&response.members, word, id).map_err(Failure::Failed),
         (Err(_), Some(id)) => Ok(id),
         (Err(failure), None) => Err(failure),
@@ -130,7 +116,7 @@ async fn known(options: &arguments::Client) -> Result<MemberListResponse, Failur
         Ok(members) => return Ok(members),
         Err(failure) => failure,
     };
-    let known = list_serializable(&Client::new(options)).await.map_err(|_| failure)?;
+    let known = Client::new(options).applied_members().await.map_err(|_| failure)?;
     tell!("no leader answers; this is the list of one member, which may be outdated");
     Ok(known)
 }

@@ -5,16 +5,16 @@ use std::io::{self, Write};
 use std::ops::Deref;
 use std::time::Duration;
 
-use jangada_etcd::VERSION_METADATA;
 use jangada_etcd::errors::ApiError;
 use jangada_etcd::proto::etcdserverpb::cluster_client::ClusterClient;
 use jangada_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use jangada_etcd::proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
+use jangada_etcd::{HOLDS_VERSION_METADATA, VERSION_METADATA};
 use serde_json::{Value, json};
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 
-use super::{endpoint, member};
+use super::endpoint;
 use crate::arguments::{self, Format, Status};
 use crate::client::{Client, authority_of};
 use crate::failure::Failure;
@@ -147,7 +147,7 @@ fn print(format: Format, rows: &[Answer], names: &Names) -> io::Result<()> {
             let mut out = output::stdout();
             for (endpoint, answer) in rows {
                 let errors = match answer {
-                    Ok(status) => errors(status, names),
+                    Ok(status) => remarks(status, names),
                     Err(problem) if problem == ApiError::Crashed.text() => vec![
                         problem.trim_start_matches("jangada: ").to_owned(),
                         "if the others have a leader, see 'alarm list' and this member's log"
@@ -179,6 +179,7 @@ pub(super) struct MemberStatus {
     response: StatusResponse,
     /// The version of the member's program; `None` for etcd, and behind a gRPC proxy.
     jangada_version: Option<String>,
+    holds_cluster_version: bool,
 }
 
 impl Deref for MemberStatus {
@@ -223,7 +224,7 @@ impl Names {
 
 /// The responses in the order of the endpoints, and the members' names.
 async fn gather(client: &Client, cluster: bool) -> Result<(Vec<Answer>, Names), Failure> {
-    let listed = member::list_serializable(client).await;
+    let listed = client.applied_members().await;
     let mut endpoints = client.endpoints().to_vec();
     if cluster {
         let members = &listed.as_ref().map_err(|f| Failure::Failed(f.to_string()))?.members;
@@ -261,7 +262,8 @@ pub(super) async fn ask(client: &Client, endpoint: &str) -> Answer {
         let response = MaintenanceClient::new(channel).status(request).await?;
         let version = response.metadata().get(VERSION_METADATA);
         let jangada_version = version.and_then(|value| value.to_str().ok()).map(str::to_owned);
-        Ok(MemberStatus { response: response.into_inner(), jangada_version })
+        let holds_cluster_version = response.metadata().contains_key(HOLDS_VERSION_METADATA);
+        Ok(MemberStatus { response: response.into_inner(), jangada_version, holds_cluster_version })
     });
     (endpoint.to_owned(), answer.await)
 }
@@ -350,7 +352,7 @@ fn row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
         status.raft_index.to_string(),
         status.raft_applied_index.to_string(),
         name(status.leader),
-        errors(status, names).join(", "),
+        remarks(status, names).join(", "),
     ]
 }
 
@@ -364,6 +366,7 @@ pub(super) fn row_json((endpoint, answer): &Answer, names: &Names) -> Value {
         "Name": names.by_id.get(&member_of(status)),
         "Role": role(status),
         "JangadaVersion": status.jangada_version,
+        "HoldsClusterVersion": status.holds_cluster_version,
         "Status": {
             "header": output::header_json(status.header),
             "version": status.version,
@@ -379,6 +382,13 @@ pub(super) fn row_json((endpoint, answer): &Answer, names: &Names) -> Value {
             "errors": status.errors,
         },
     })
+}
+
+/// The member's errors, and whether it holds the cluster version.
+fn remarks(status: &MemberStatus, names: &Names) -> Vec<String> {
+    let mut remarks = errors(status, names);
+    remarks.extend(status.holds_cluster_version.then(|| "holds the cluster version".to_owned()));
+    remarks
 }
 
 /// The member's errors, with names, and IDs in hexadecimal like everywhere else.
@@ -400,7 +410,11 @@ mod tests {
     fn a_member_that_names_a_leader_but_cannot_serve_fails_the_command() {
         let mut status = StatusResponse { leader: 7, ..StatusResponse::default() };
         let rows = |status: &StatusResponse| {
-            let status = MemberStatus { response: status.clone(), jangada_version: None };
+            let status = MemberStatus {
+                response: status.clone(),
+                jangada_version: None,
+                holds_cluster_version: false,
+            };
             [("host:2379".to_owned(), Ok(status))]
         };
         assert_eq!(role(&status), "follower");

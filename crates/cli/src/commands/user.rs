@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
+use jangada_etcd::errors::ApiError;
 use jangada_etcd::proto::authpb::UserAddOptions;
 use jangada_etcd::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
@@ -65,6 +66,23 @@ fn change_password(options: &arguments::Client, passwd: &Passwd) -> Result<(), F
     let answer = Client::block_on(client.write(async |channel| {
         Ok(AuthClient::new(channel).user_change_password(request.clone()).await?.into_inner())
     }))?;
+
+    // As in etcd, the call succeeds for a user who can never log in with a password.
+    let login = pb::AuthenticateRequest { name: request.name, password: request.password };
+    let attempt = Client::block_on(client.read(async |channel| {
+        Ok(AuthClient::new(channel).authenticate(login.clone()).await.err())
+    }));
+    if attempt
+        .ok()
+        .flatten()
+        .is_some_and(|refusal| refusal.message() == ApiError::AuthFailed.text())
+    {
+        return Err(Failure::Failed(format!(
+            "{} cannot log in with this password; a user that was added with --no-password logs \
+             in only by certificate, so add another one with a password and the same roles",
+            login.name
+        )));
+    }
     print_result(options, answer.header, json!({}), "Password updated")
 }
 

@@ -29,7 +29,7 @@ use crate::error::{Error, Need, Result};
 use crate::metrics::Metrics;
 use crate::settings::Settings;
 use crate::state::agents::MemberUrls;
-use crate::storage::{Ages, Budget, Identity, Plan, Transaction};
+use crate::storage::{Ages, Budget, Identity, Indexes, Plan, Transaction};
 #[cfg(test)]
 pub(crate) use views::View;
 use views::Views;
@@ -54,6 +54,7 @@ pub(crate) struct Member<B> {
     spawn: Box<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>,
     audit_log: Option<AuditLog>,
     views: Views,
+    indexes: Arc<Indexes>,
     /// When this member last knew a leader, in milliseconds of its own clock.
     leader_seen_ms: AtomicU64,
     /// Whether this member could not serve at the last [tick](Member::tick).
@@ -168,6 +169,7 @@ impl<B: MemberApi> Member<B> {
         metrics: Arc<Metrics>,
     ) -> Member<B> {
         let views = Views::new(settings.cache_bytes);
+        let indexes = Arc::new(Indexes::new(settings.cache_bytes as usize));
         let leader_seen_ms = AtomicU64::new(api.now().as_millis() as u64);
         let share = Limiter::new(&Limits::least()).local_share();
         Member {
@@ -178,6 +180,7 @@ impl<B: MemberApi> Member<B> {
             spawn,
             audit_log,
             views,
+            indexes,
             leader_seen_ms,
             is_cut_off: AtomicBool::new(false),
             cut_off: Notify::new(),
@@ -323,8 +326,9 @@ impl<B: MemberApi> Member<B> {
         let mut runs = 1;
         let memory = ResponseMemory::new(&caller.share);
         let is_limited = caller.identity != Identity::Member;
+        let indexes = Arc::clone(&self.indexes);
         let mut budget =
-            Budget { has_thread: false, memory, is_limited, time_ms: None, ages: None };
+            Budget { has_thread: false, memory, is_limited, time_ms: None, ages: None, indexes };
         loop {
             let (result, plan);
             (result, plan, budget) = match budget.has_thread {

@@ -157,7 +157,7 @@ fn render_service(
 pub(super) fn checks(txn: &mut Transaction<'_>, filter: &Filter, node: &str) -> Result<Page> {
     let mut checks = all_on_node::<Check>(txn, Kind::Check, node)?;
     checks.retain(|check| !matches!(check.source, Source::Lease { .. }));
-    let shown = Tags::of_one_node().show(txn, checks, &NodeFilter::default())?;
+    let shown = Tags::of_single_instances().show(txn, checks, &NodeFilter::default())?;
     render_checks(&mut |bytes| txn.count_answer(bytes), filter, shown)
 }
 
@@ -232,7 +232,7 @@ pub(super) fn health(
     datacenter: &str,
 ) -> Result<Page> {
     let mut found = Vec::new();
-    let mut tags = Tags::of_one_node();
+    let mut tags = Tags::of_single_instances();
     let instances = instances_of_node(txn, node)?;
     for instance in instances.iter().filter(|instance| subject.selects(instance)) {
         let mut checks = txn.records::<Check>(&instance.checks())?;

@@ -20,7 +20,7 @@ use crate::filter::{Filter, TermResults};
 use crate::state::catalog::{all_on_node, may_check};
 use crate::state::paths::{self, CHECKS, Kind, NODES, SERVICES};
 use crate::state::records::{Check, Instance, Node, Status};
-use crate::storage::{Right, Stored, Transaction};
+use crate::storage::{Group, Right, Stored, Transaction, Wanted};
 
 /// The memory of a string in a set or a map, without its bytes.
 const TEXT_BYTES: usize = 64;
@@ -43,22 +43,27 @@ impl NodeFilter {
 
 /// Whether a query needs the checks of its instances and nodes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Checks {
+pub(crate) enum Checks {
     Read,
     Skip,
 }
 
 /// An instance with its node and its own checks.
-pub(super) struct Entry {
-    pub(super) instance: Stored<Instance>,
-    pub(super) host: Rc<Host>,
+pub(crate) struct Entry {
+    pub(crate) instance: Stored<Instance>,
+    pub(crate) host: Rc<Host>,
     checks: Vec<Stored<Check>>,
 }
 
 impl Entry {
     /// Returns the worst status of the checks of the instance and its node.
-    pub(super) fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> Status {
         worst_status(&self.checks).max(self.host.status)
+    }
+
+    /// The checks of the node and of the instance, as far as the user may see them.
+    pub(crate) fn checks(&self) -> impl Iterator<Item = &Stored<Check>> {
+        self.host.checks.iter().chain(&self.checks)
     }
 
     /// Renders the checks of the instance, with these `tags`.
@@ -103,8 +108,8 @@ fn worst_status(checks: &[Stored<Check>]) -> Status {
 }
 
 /// A node with its own checks, as the user may see them. Its instances share it.
-pub(super) struct Host {
-    pub(super) node: Stored<Node>,
+pub(crate) struct Host {
+    pub(crate) node: Stored<Node>,
     checks: Vec<Stored<Check>>,
     /// The worst status of the node's checks, also of those that the user may not see.
     status: Status,
@@ -145,7 +150,7 @@ impl Host {
 
 /// Returns the selected instances with their nodes. Returns none if the user may not read the
 /// service.
-pub(super) fn select(
+pub(crate) fn select(
     txn: &mut Transaction<'_>,
     selection: &Selection,
     wanted: Checks,
@@ -257,7 +262,7 @@ pub(super) fn services(
     let no_node = Node::default();
 
     // The answer is small even for a large catalog, whose instances need not fit into memory.
-    txn.for_each_record::<Instance>(SERVICES, |txn, instance| {
+    let visit = |txn: &mut Transaction<'_>, instance: Stored<Instance>, _| {
         if !may_read(txn, &instance)? {
             return Ok(0);
         }
@@ -286,7 +291,12 @@ pub(super) fn services(
             }
         }
         Ok(kept_bytes)
-    })?;
+    };
+    if nodes.0.is_empty() && filter.fields().next().is_none() {
+        txn.for_each_indexed(Wanted::OneOfEachGroup, visit)?;
+    } else {
+        txn.for_each_record(SERVICES, visit)?;
+    }
     Page::render(txn, &services)
 }
 
@@ -387,7 +397,7 @@ pub(super) fn checks_of_node(
     let mut checks = all_on_node(txn, Kind::Check, name)?;
     let node = txn.record(&paths::node(name))?.or_else(|| implicit_node(own));
     checks.extend(node.as_ref().and_then(json::serf_health));
-    render_checks(txn, filter, Tags::of_one_node(), checks, &NodeFilter::default())
+    render_checks(txn, filter, Tags::of_single_instances(), checks, &NodeFilter::default())
 }
 
 /// Returns the checks whose status has the name `state`, or all checks if `state` is `any`.
@@ -397,12 +407,33 @@ pub(super) fn checks_in_state(
     state: &str,
     nodes: &NodeFilter,
 ) -> Result<Page> {
-    let is_wanted = |status: Status| state == "any" || status.name() == state;
-    let mut checks = txn.records_if(CHECKS, |check: &Check| is_wanted(check.status))?;
+    let wanted = Status::parse(state);
+    let mut checks = Vec::new();
+    let keep = |_: &mut Transaction<'_>, check: Stored<Check>, bytes| {
+        if state != "any" && wanted != Some(check.status) {
+            return Ok(0);
+        }
+        checks.push(check);
+        Ok(size_of::<Stored<Check>>() + bytes)
+    };
+
+    if let Some(failing @ (Status::Warning | Status::Critical)) = wanted {
+        txn.for_each_indexed(Wanted::AllOf(failing as Group), keep)?;
+        // One range for each service spares a blocking query a watch for each instance.
+        let services: BTreeSet<String> =
+            checks.iter().filter_map(|check| check.service()).collect();
+        services.iter().for_each(|service| txn.watch(service));
+        return render_checks(txn, filter, Tags::of_single_instances(), checks, nodes);
+    }
+
+    txn.for_each_record(CHECKS, keep)?;
     // A node without an agent has a check that always passes.
-    if is_wanted(Status::Passing) {
-        let nodes = txn.records_if(NODES, |node: &Node| node.is_implicit)?;
-        checks.extend(nodes.iter().filter_map(json::serf_health));
+    if state == "any" || wanted == Some(Status::Passing) {
+        txn.for_each_record(NODES, |_, node: Stored<Node>, bytes| {
+            let before = checks.len();
+            checks.extend(json::serf_health(&node));
+            Ok((checks.len() - before) * (size_of::<Stored<Check>>() + bytes))
+        })?;
     }
     render_checks(txn, filter, Tags::of_services(), checks, nodes)
 }
@@ -467,8 +498,8 @@ impl Tags {
         Tags { by_path: BTreeMap::new(), services: Some(BTreeSet::new()) }
     }
 
-    /// Reads single instances, so that the query does not depend on those of other nodes.
-    pub(super) fn of_one_node() -> Tags {
+    /// Reads single instances, so that the query does not depend on the others.
+    pub(super) fn of_single_instances() -> Tags {
         Tags { by_path: BTreeMap::new(), services: None }
     }
 

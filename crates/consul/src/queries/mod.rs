@@ -5,7 +5,7 @@
 //! same.
 
 mod agent;
-mod catalog;
+pub(crate) mod catalog;
 mod dns;
 mod json;
 mod kv;

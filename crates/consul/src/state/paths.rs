@@ -36,6 +36,8 @@ pub(crate) const META: &str = "meta/";
 pub(crate) const DELAYS: &str = "delay/";
 /// The prefix of the sessions.
 pub(crate) const SESSIONS: &str = "session/";
+/// The prefix of the keys that say which session holds which lock.
+pub(crate) const HELD: &str = "held/";
 /// The prefix of the nodes.
 pub(crate) const NODES: &str = "node/";
 /// The prefix of the instances of all services.
@@ -83,7 +85,7 @@ pub(crate) fn session(id: &str) -> String {
 
 /// Returns the prefix that lists the keys which `session` has locked.
 pub(crate) fn held_by(session: &str) -> String {
-    format!("held/{}/", segment(session))
+    format!("{HELD}{}/", segment(session))
 }
 
 /// Returns the prefix that lists the sessions which end with the node or the check at `path`.

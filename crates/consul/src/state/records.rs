@@ -8,7 +8,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::paths;
-use crate::storage::{Record, count_json_values};
+use crate::storage::{Group, Indexed, Record, count_json_values};
 
 /// The longest definition of a check in the catalog, in bytes.
 const DEFINITION_BYTES_MAX: usize = 16 << 10;
@@ -134,6 +134,18 @@ impl Record for Instance {
     }
 }
 
+impl Indexed for Instance {
+    const PREFIX: &str = paths::SERVICES;
+
+    /// Instances with the same name and tags form a group.
+    fn group(&self) -> Option<Group> {
+        let text = serde_json::to_vec(&(&self.service, &self.tags)).expect("text is JSON");
+        let hash = digest(&SHA256, &text);
+        let bits = hash.as_ref().first_chunk().expect("the hash has 32 bytes");
+        (!self.is_hidden()).then_some(Group::from_be_bytes(*bits))
+    }
+}
+
 impl Instance {
     pub(crate) fn path(&self) -> String {
         paths::instance(&self.service, &self.node, &self.id)
@@ -238,6 +250,15 @@ impl Record for Check {
 
     fn is_hidden(&self) -> bool {
         self.removed_ms.is_some()
+    }
+}
+
+impl Indexed for Check {
+    const PREFIX: &str = paths::CHECKS;
+
+    /// Nearly all checks pass, so only the others are indexed, by their status.
+    fn group(&self) -> Option<Group> {
+        (self.status != Status::Passing && !self.is_hidden()).then_some(self.status as Group)
     }
 }
 

@@ -74,6 +74,11 @@ impl Transaction<'_> {
         Ok(())
     }
 
+    /// Limits the transaction to the roles of a user that another front has identified.
+    pub(crate) fn act_as(&mut self, user: AuthInfo) {
+        self.plan.user = (self.plan.auth_version != 0).then_some(user);
+    }
+
     /// Whether the user has `right` to the key at `path`.
     pub(crate) fn may(&self, right: Right, path: &str) -> Result<bool> {
         self.is_permitted(right, || (key_of(path), Bytes::new()))

@@ -13,6 +13,7 @@
 
 mod access;
 mod ages;
+mod index;
 mod json;
 mod plan;
 mod spans;
@@ -23,6 +24,7 @@ use jangada_kv::ReadHandle;
 
 pub(crate) use access::{Identity, Right};
 pub(crate) use ages::{AGE_MAX, AGE_PRECISION, Ages};
+pub(crate) use index::{Group, Indexed, Indexes, Wanted};
 pub(crate) use json::{count_json_values, render, write_indented};
 pub(crate) use plan::Plan;
 pub(crate) use spans::{Span, Spans};

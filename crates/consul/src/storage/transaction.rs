@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Deref};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use jangada_listen::{NoRoom, ResponseMemory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::index::Indexes;
 use super::json::count_json_values;
 use super::plan::{Plan, Read, Write};
 use super::spans::Span;
@@ -61,6 +63,7 @@ pub(crate) struct Budget {
     pub(crate) time_ms: Option<u64>,
     /// The ages of the revisions, or `None` until the transaction has asked for one.
     pub(crate) ages: Option<Box<super::Ages>>,
+    pub(crate) indexes: Arc<Indexes>,
 }
 
 /// A value that is stored as JSON.
@@ -126,12 +129,16 @@ impl Row {
         Stored { key, value, create_index: create_revision, modify_index: mod_revision, lease }
     }
 
+    pub(super) fn key(&self) -> &[u8] {
+        &self.key
+    }
+
     /// Parses the value as a JSON record. Returns `None` if the value is malformed, which can
     /// happen because etcd's clients can write these keys too.
     ///
     /// Roles give rights to keys, so a record that names another key than its own is malformed too.
     /// Otherwise a user could rewrite its own instance to name another's, and then deregister it.
-    fn parse<T: Record>(&self) -> Option<Stored<T>> {
+    pub(super) fn parse<T: Record>(&self) -> Option<Stored<T>> {
         let record: T = serde_json::from_slice(&self.value).ok()?;
         let is_own = |path: String| self.key.strip_prefix(ROOT.as_bytes()) == Some(path.as_bytes());
         record.own_path().is_none_or(is_own).then(|| self.with(record))
@@ -276,49 +283,34 @@ impl<'a> Transaction<'a> {
     }
 
     /// Calls `visit` for each record that [`Transaction::records`] would return, and keeps none.
-    /// `visit` returns how many bytes it keeps itself. This is only for queries.
+    /// `visit` also gets the memory of the record, and returns how many bytes it keeps itself. This
+    /// is only for queries.
     pub(crate) fn for_each_record<T: Record>(
-        &mut self,
-        prefix: &str,
-        mut visit: impl FnMut(&mut Self, Stored<T>) -> Result<usize>,
-    ) -> Result<()> {
-        self.visit_records(prefix, |txn, record, _| visit(txn, record))
-    }
-
-    /// Returns the records of [`Transaction::records`] that are wanted. The others take no memory.
-    /// This is only for queries.
-    pub(crate) fn records_if<T: Record>(
-        &mut self,
-        prefix: &str,
-        is_wanted: impl Fn(&T) -> bool,
-    ) -> Result<Vec<Stored<T>>> {
-        let mut wanted = Vec::new();
-        self.visit_records(prefix, |_, record: Stored<T>, bytes| {
-            if !is_wanted(&record) {
-                return Ok(0);
-            }
-            wanted.push(record);
-            Ok(size_of::<Stored<T>>() + bytes)
-        })?;
-        Ok(wanted)
-    }
-
-    /// `visit` also gets the memory of each record, and returns how many bytes it keeps.
-    fn visit_records<T: Record>(
         &mut self,
         prefix: &str,
         mut visit: impl FnMut(&mut Self, Stored<T>, usize) -> Result<usize>,
     ) -> Result<()> {
         self.watch(prefix);
-        self.scan(Span::below(prefix).request(), |txn, row| {
-            let bytes = txn.count_record(&row);
-            txn.check_budget()?;
-            let record = row.parse::<T>().filter(|record| !record.is_hidden());
-            let kept_bytes = record.map_or(Ok(0), |record| visit(txn, record, bytes))?;
-            txn.kept_bytes += kept_bytes;
-            Ok(ControlFlow::Continue(()))
-        })
-        .map(drop)
+        let visit_row =
+            |txn: &mut Self, row| txn.visit_record(&row, &mut visit).map(ControlFlow::Continue);
+        self.scan(Span::below(prefix).request(), visit_row).map(drop)
+    }
+
+    pub(super) fn visit_record<T: Record>(
+        &mut self,
+        row: &Row,
+        visit: &mut impl FnMut(&mut Self, Stored<T>, usize) -> Result<usize>,
+    ) -> Result<()> {
+        let bytes = self.count_record(row);
+        self.check_budget()?;
+        let record = row.parse::<T>().filter(|record| !record.is_hidden());
+        let kept_bytes = record.map_or(Ok(0), |record| visit(self, record, bytes))?;
+        self.kept_bytes += kept_bytes;
+        Ok(())
+    }
+
+    pub(super) fn indexes(&self) -> Arc<Indexes> {
+        Arc::clone(&self.budget.indexes)
     }
 
     /// Calls `remove` for the stored rows below `prefix`, until the transaction has become
@@ -467,7 +459,7 @@ impl<'a> Transaction<'a> {
 
     /// Reads a key from the store. It neither records the read nor sees the transaction's own
     /// writes.
-    fn stored(&mut self, key: &Bytes) -> Result<Option<Row>> {
+    pub(super) fn stored(&mut self, key: &Bytes) -> Result<Option<Row>> {
         Ok(self.range(RangeRequest { key: key.clone(), ..RangeRequest::default() })?.pop())
     }
 
@@ -524,7 +516,7 @@ impl<'a> Transaction<'a> {
     /// Passes the rows of a range to `visit`, one slice at a time, until it breaks. On a
     /// connection's thread, the read fails with [`Need::Thread`] unless the range is a single slice
     /// that is in memory.
-    fn scan(
+    pub(super) fn scan(
         &mut self,
         request: RangeRequest,
         mut visit: impl FnMut(&mut Self, Row) -> Result<ControlFlow<()>>,
@@ -569,7 +561,7 @@ impl<'a> Transaction<'a> {
 
     /// Counts the record in `row` as one that exists for a moment. Returns the memory that it takes
     /// once it is parsed.
-    fn count_record(&mut self, row: &Row) -> usize {
+    pub(super) fn count_record(&mut self, row: &Row) -> usize {
         let bytes = row.value.len() + VALUE_BYTES * count_json_values(&row.value);
         self.single_bytes = self.single_bytes.max(MEMORY_FACTOR * bytes);
         bytes

@@ -14,6 +14,7 @@ use super::raw::{
 use super::support::{Fake, Server};
 use super::watch_support::{Watching, on};
 use crate::Settings;
+use crate::proto::etcdserverpb::range_request::SortTarget;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 const MAX_CONCURRENT_STREAMS: u16 = 3;
@@ -125,7 +126,16 @@ async fn a_list_from_the_disk_ends_if_its_client_stops_reading_for_minutes() {
 
 #[tokio::test]
 async fn a_list_of_short_values_needs_no_more_memory_for_being_long() {
-    const KEYS: usize = 40_000;
+    check_long_list(40_000, 400, "old", SortTarget::Key).await;
+}
+
+#[tokio::test]
+async fn a_sorted_list_keeps_only_its_keys_in_memory() {
+    check_long_list(20_000, 8, &"v".repeat(800), SortTarget::Mod).await;
+}
+
+/// Reads a list of about 17 MB from a server with 8 MiB for its clients.
+async fn check_long_list(keys: usize, digits: usize, old: &str, sort_target: SortTarget) {
     let limits = Limits { memory_bytes: 8 << 20, ..Limits::least() };
     let mut limiter = None;
     let server = Server::of(Settings { limits, ..Settings::default() }, |service| {
@@ -133,12 +143,17 @@ async fn a_list_of_short_values_needs_no_more_memory_for_being_long() {
         service
     })
     .await;
-    let put = |at: usize, value: &'static str| {
-        let (key, value) = (format!("key {at:0400}").into(), value.into());
+    let put = |at: usize, value: &str| {
+        let (key, value) = (format!("key {at:0digits$}").into(), value.to_owned().into());
         server.fake.apply(&Command::Put(PutRequest { key, value, ..PutRequest::default() }));
     };
-    (0..KEYS).for_each(|at| put(at, "old"));
-    let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    (0..keys).for_each(|at| put(at, old));
+    let all = RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        sort_target: sort_target.into(),
+        ..Default::default()
+    };
     let mut raw = Raw::open(&server.address.to_string()).await;
     let request = message(all.encoded_len() as u32, &all.encode_to_vec());
     raw.call(1, "/etcdserverpb.KV/Range", &request).await;
@@ -148,7 +163,7 @@ async fn a_list_of_short_values_needs_no_more_memory_for_being_long() {
     assert!(held < 8 << 20, "{held} bytes for a list of 17 MB");
 
     // The rest is read only now, and still at the list's revision.
-    put(KEYS - 1, "new");
+    put(keys - 1, "new");
     let revision = server.fake.store().read().revision();
     server.fake.apply(&Command::Compact { revision, physical: false });
     for stream in [0, 1] {
@@ -164,9 +179,9 @@ async fn a_list_of_short_values_needs_no_more_memory_for_being_long() {
     }
     assert_eq!(received[1..5], (received.len() as u32 - 5).to_be_bytes());
     let list = RangeResponse::decode(&received[5..]).expect("it is one message");
-    assert_eq!((list.kvs.len(), list.count), (KEYS, KEYS as i64));
+    assert_eq!((list.kvs.len(), list.count), (keys, keys as i64));
     assert!(
-        list.kvs.is_sorted_by(|a, b| a.key < b.key) && list.kvs.iter().all(|kv| kv.value == "old")
+        list.kvs.is_sorted_by(|a, b| a.key < b.key) && list.kvs.iter().all(|kv| kv.value == old)
     );
 }
 

@@ -10,6 +10,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use crate::proto::jangadapb as pb;
 use crate::proto::jangadapb::quota_client::QuotaClient;
+use crate::proto::v3lockpb::LockRequest;
+use crate::proto::v3lockpb::lock_client::LockClient;
 
 fn one_key_below(prefix: &str) -> pb::SetQuotaRequest {
     pb::SetQuotaRequest {
@@ -31,8 +33,11 @@ async fn a_full_prefix_is_named_by_errors_and_metrics_until_its_quota_is_deleted
     let txn = KvClient::new(client.channel.clone())
         .txn(TxnRequest { success, ..Default::default() })
         .await;
+    let lock = LockRequest { name: bytes("team/lock"), lease: 0 };
+    let lock = LockClient::new(client.channel.clone()).lock(lock).await;
+    let text = r#"jangada: the quota of the prefix "team/" is exceeded"#;
+    assert_eq!(lock.unwrap_err().message(), text);
     for refusal in [client.put("team/2").await.unwrap_err(), txn.unwrap_err()] {
-        let text = r#"jangada: the quota of the prefix "team/" is exceeded"#;
         assert_eq!((refusal.code(), refusal.message()), (Code::ResourceExhausted, text));
     }
     let listed = quotas.list(pb::ListQuotasRequest {}).await.unwrap().into_inner().quotas;

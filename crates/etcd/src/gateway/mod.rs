@@ -21,7 +21,7 @@ use prost_reflect::MethodDescriptor;
 use tonic::{Code, Status};
 
 use crate::auth::Credentials;
-use crate::context::{Context, Remote};
+use crate::context::{CommonName, Context, Remote};
 use crate::grpc;
 use crate::grpc::body::{Body, RequestBody};
 use crate::http_common::{HttpBody, HttpResponse};
@@ -58,8 +58,8 @@ pub(crate) async fn answer<B: MemberApi>(
         Ok(deadline) => deadline,
         Err(status) => return errors.response(&status),
     };
-    let sender =
-        Sender { metadata: metadata(&head.headers), remote: head.extensions.get().copied() };
+    let (remote, common_name) = (head.extensions.get().copied(), head.extensions.get().cloned());
+    let sender = Sender { metadata: metadata(&head.headers), remote, common_name };
     answer_post(context, method, sender, deadline, body, Rest::Read).await
 }
 
@@ -72,6 +72,8 @@ pub(crate) fn error<B>(context: &Context<B>, status: &Status) -> HttpResponse {
 struct Sender {
     metadata: HeaderMap,
     remote: Option<Remote>,
+    /// Set only for the requests of the web page.
+    common_name: Option<CommonName>,
 }
 
 /// Reads JSON requests from `body`, makes the gRPC call, and converts its responses.
@@ -96,7 +98,8 @@ async fn answer_post<B: MemberApi>(
         messages.expect_transaction(context.settings.max_txn_ops);
     }
     let remote = sender.remote.as_ref().map(|remote| &remote.0);
-    let credentials = Credentials::of_metadata(&sender.metadata).from(remote);
+    let common_name = sender.common_name.as_ref().map(|name| &*name.0);
+    let credentials = Credentials::new(&sender.metadata, common_name).from(remote);
     let flow = method.description().flow;
     let begun = async {
         let is_small = messages.begin().await?;

@@ -68,7 +68,7 @@ pub(super) fn open<B: MemberApi>(
         let protocol = HeaderValue::from_static(BEARER);
         response.headers_mut().insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
     }
-    let sender = Sender { metadata, remote: head.extensions.get().copied() };
+    let sender = Sender { metadata, remote: head.extensions.get().copied(), common_name: None };
     let slot = head.extensions.remove::<ConnectionSlot>();
     let meter = head.extensions.remove::<Meter>();
     let context = context.clone();

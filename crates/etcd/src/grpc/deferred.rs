@@ -215,6 +215,8 @@ struct ResponseBuilder<'a, B> {
     held: usize,
     /// What an attempt holds before it has read anything.
     held_at_first: usize,
+    /// The part of `held` that is for sorting.
+    sorting_bytes: usize,
     /// The memory that the keys add to that of the store. Large values stay where they are.
     bytes: usize,
     bytes_max: usize,
@@ -231,6 +233,7 @@ impl<'a, B: MemberApi> ResponseBuilder<'a, B> {
             memory: ResponseMemory::new(&context.share),
             held: 0,
             held_at_first: 0,
+            sorting_bytes: 0,
             bytes: 0,
             bytes_max,
             inline_slices: INLINE_SLICES,
@@ -245,7 +248,7 @@ impl<'a, B: MemberApi> ResponseBuilder<'a, B> {
     }
 
     fn restart(&mut self) {
-        (self.held, self.bytes) = (self.held_at_first, 0);
+        (self.held, self.sorting_bytes, self.bytes) = (self.held_at_first, self.held_at_first, 0);
     }
 
     async fn wait_for_room(&mut self) {
@@ -354,7 +357,7 @@ impl<'a, B: MemberApi> ResponseBuilder<'a, B> {
     ) -> Result<RangeSlices, Interrupted> {
         let kept_bytes_max = KEPT_BYTES_MAX.min(self.memory.total_bytes() / KEPT_PARTS);
         while !slices.is_done() {
-            if self.held >= kept_bytes_max
+            if self.held - self.sorting_bytes >= kept_bytes_max
                 && let Some(unread) = slices.fork(self.context.api.store())?
             {
                 let (measured, bytes) = self.measure(slices, message.bytes()).await?;
@@ -365,9 +368,28 @@ impl<'a, B: MemberApi> ResponseBuilder<'a, B> {
             }
             let keys;
             (slices, keys) = self.step(slices).await?;
+            if slices.is_sorting() {
+                self.hold_for_sorting(slices.sorting_bytes())?;
+            }
             self.append(message, field, keys)?;
         }
         Ok(slices)
+    }
+
+    /// Counts the memory of a sort that has outgrown its estimate, as one by value does. A sort
+    /// cannot be paged, so it is refused if all the memory for clients would not hold it.
+    fn hold_for_sorting(&mut self, bytes: usize) -> Result<(), Interrupted> {
+        if bytes > self.memory.bytes_max() {
+            return Err(Status::resource_exhausted(format!(
+                "jangada: sorting this range takes more than {} MiB of the server's memory; give \
+                 a limit, or sort by key",
+                self.memory.bytes_max() >> 20
+            ))
+            .into());
+        }
+        let more = bytes.saturating_sub(self.sorting_bytes);
+        self.sorting_bytes += more;
+        self.hold(more)
     }
 
     /// Returns the encoded length of the remaining keys, which follow `before` bytes.

@@ -153,7 +153,11 @@ impl Piece {
 
     /// Counts the piece's memory, and `more` bytes, until it has been sent.
     fn counted_in(self, share: &Share, more: usize) -> Piece {
-        let memory = share.charge(Resource::Responses, self.len() - self.stored_bytes() + more);
+        let own = match &self {
+            Piece::Unread(unread) => unread.slices.sorting_bytes(),
+            piece => piece.len() - piece.stored_bytes(),
+        };
+        let memory = share.charge(Resource::Responses, own + more);
         match self {
             Piece::Encoded(bytes) => Piece::Encoded(memory.attach(bytes)),
             Piece::Rows(field, part, _) => Piece::Rows(field, part, Some(memory)),

@@ -490,7 +490,7 @@ pub(super) async fn propose_for<B: MemberApi>(
     answer(propose_within_quota(context, credentials, command).await?)
 }
 
-async fn propose_within_quota<B: MemberApi>(
+pub(super) async fn propose_within_quota<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     command: Command,
@@ -530,7 +530,7 @@ fn answer(reply: Reply) -> Result<(i64, CommandResponse), ApiError> {
 }
 
 /// As [`answer`], but the error for a full prefix names that prefix.
-fn answer_to_write<B: MemberApi>(
+pub(super) fn answer_to_write<B: MemberApi>(
     context: &Context<B>,
     reply: Reply,
 ) -> Result<(i64, CommandResponse), Status> {

@@ -75,7 +75,7 @@ pub(super) async fn enqueue<B: MemberApi>(
     name: &[u8],
     lease: i64,
     value: Bytes,
-) -> Result<(LockWaiter, Option<KeyValue>), ApiError> {
+) -> Result<(LockWaiter, Option<KeyValue>), Status> {
     let prefix = prefix_of(name);
     let key: Bytes = [&prefix[..], hexadecimal(lease).as_bytes()].concat().into();
     let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
@@ -106,9 +106,10 @@ pub(super) async fn transact<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     transaction: TxnRequest,
-) -> Result<(i64, TxnResponse), ApiError> {
+) -> Result<(i64, TxnResponse), Status> {
     let command = Command::Txn(transaction);
-    let (revision, response) = kv::propose_for(context, credentials, command).await?;
+    let reply = kv::propose_within_quota(context, credentials, command).await?;
+    let (revision, response) = kv::answer_to_write(context, reply)?;
     match deferred::complete(context, revision, response).await? {
         CommandResponse::Txn(response) => Ok((revision, response)),
         other => panic!("a transaction is answered as one, not by {other:?}"),

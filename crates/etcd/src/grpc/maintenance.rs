@@ -70,8 +70,12 @@ pub(crate) async fn status<B: MemberApi>(
 /// Jangada that the member runs. The message itself has only the version of etcd's API.
 pub const VERSION_METADATA: &str = "jangada-version";
 
+/// Comes with [`VERSION_METADATA`] if the member holds the cluster version.
+pub const HOLDS_VERSION_METADATA: &str = "jangada-holds-cluster-version";
+
 /// Adds [`VERSION_METADATA`] if the client asks for it, so other clients see etcd's response.
-pub(crate) fn with_own_version(
+pub(crate) fn with_own_version<B: MemberApi>(
+    context: &Context<B>,
     metadata: &HeaderMap,
     mut response: Response<Body>,
 ) -> Response<Body> {
@@ -80,6 +84,9 @@ pub(crate) fn with_own_version(
     }
     let version = HeaderValue::from_static(env!("CARGO_PKG_VERSION"));
     response.headers_mut().insert(VERSION_METADATA, version);
+    if context.api.status().holds_version {
+        response.headers_mut().insert(HOLDS_VERSION_METADATA, HeaderValue::from_static("true"));
+    }
     response
 }
 

@@ -115,7 +115,7 @@ pub(crate) async fn answer<B: MemberApi>(
         Flow::Bidirectional => answer_bidirectional(context, credentials, body, encoding, call),
     };
     let response = match method {
-        Method::Status => maintenance::with_own_version(credentials.headers, response),
+        Method::Status => maintenance::with_own_version(context, credentials.headers, response),
         _ => response,
     };
     match encoding {

@@ -41,7 +41,7 @@ pub(crate) async fn answer<B: MemberApi>(
         Response::new(HttpBody::empty())
     } else {
         let method = request.method().clone();
-        framed(&method, route(context, scope, request).await)
+        framed(&method, route(context, scope, client, request).await)
     };
     if let Some(origin) = origin {
         let headers = response.headers_mut();
@@ -58,11 +58,12 @@ pub(crate) async fn answer<B: MemberApi>(
     response.map(Body::Http)
 }
 
-fn route<B: MemberApi>(
-    context: &Context<B>,
+fn route<'a, B: MemberApi>(
+    context: &'a Context<B>,
     scope: Scope,
+    client: &'a Client,
     request: Request<HttpBody>,
-) -> BoxFuture<'_, HttpResponse> {
+) -> BoxFuture<'a, HttpResponse> {
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let path = uri.path();
     let below = |prefix: &str| path.strip_prefix(prefix).filter(|rest| !rest.is_empty());
@@ -84,7 +85,9 @@ fn route<B: MemberApi>(
         _ if is_gateway && context.settings.grpc_gateway => {
             Box::pin(gateway::answer(context, request))
         }
-        _ if is_page && context.settings.has_page() => Box::pin(ui::answer(context, request)),
+        _ if is_page && context.settings.has_page() || below("/jangada/").is_some() => {
+            Box::pin(ui::answer(context, client, request))
+        }
         _ => Box::pin(ready(not_found())),
     }
 }

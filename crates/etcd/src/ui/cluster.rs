@@ -2,6 +2,7 @@
 //! are available without a leader.
 
 use jangada_kv::AlarmKind;
+use jangada_kv::auth::{Access, AuthInfo};
 use jangada_ops::membership::{Connection, Member};
 use jangada_ops::overview::Board;
 use jangada_ops::{Startup, names};
@@ -41,10 +42,13 @@ pub(super) async fn state<B: MemberApi>(
     credentials: Credentials<'_>,
 ) -> Result<String, Status> {
     let Context { api, metrics, settings, .. } = context;
-    if api.store().is_auth_enabled() && !credentials.headers.contains_key("authorization") {
+    let caller = context.guard.caller(api, credentials).await?;
+    // Without a token, only a certificate that names a user is a login.
+    let is_user = |caller: &AuthInfo| api.store().read().permit(caller, Access::Known).is_ok();
+    let has_login = credentials.token().is_some() || caller.as_ref().is_some_and(is_user);
+    if api.store().is_auth_enabled() && !has_login {
         return Ok(json!({"needs_login": true}).to_string());
     }
-    let caller = context.guard.caller(api, credentials).await?;
     authorize(context, credentials).await?;
     metrics.ops.overview.update(Board::view);
 
@@ -106,6 +110,15 @@ pub(super) async fn state<B: MemberApi>(
         "load": board.load(now_ms),
     });
     Ok(state.to_string())
+}
+
+/// Fails if the caller's login has ended, and otherwise tells whether any rights have changed.
+pub(super) async fn login<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+) -> Result<String, Status> {
+    super::access::reader(context, credentials).await?;
+    Ok(json!({"auth_revision": context.api.store().read().auth().revision()}).to_string())
 }
 
 /// The last hour of samples, as JSON.

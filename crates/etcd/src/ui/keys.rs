@@ -1,18 +1,14 @@
-//! Keys for the web page: a search, their sizes and changes by prefix, and Kubernetes' objects.
+//! Keys for the web page: a search, a key's versions, and Kubernetes' objects.
 //!
-//! Nothing is counted while clients write. The index holds each key's size and the revisions of its
-//! changes anyway, so a request walks over it, and only an open page costs anything. Like a
-//! serializable read, this needs no quorum.
+//! A search walks over the index of keys. Like a serializable read, it needs no quorum.
 
-use std::cmp::Reverse;
 use std::ops::ControlFlow;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use jangada_kv::auth::{Access, AuthInfo};
-use jangada_kv::{KeyOutline, KvError, RangeRequest, ReadHandle};
+use jangada_kv::{KeyOutline, KvError, RangeRequest, ReadGuard, ReadHandle};
 use jangada_store::MemberApi;
 use memchr::memmem::Finder;
-use serde::Serialize;
 use serde_json::json;
 use tonic::Status;
 
@@ -29,14 +25,8 @@ const SLICE_KEYS: usize = 1024;
 const MATCHES_MAX: usize = 200;
 const MATCH_BYTES_MAX: usize = 256 << 10;
 
-/// How many prefixes each ranking has.
-const RANKED_MAX: usize = 25;
-
-/// A longer prefix is cut, and then stands for all keys that begin with it.
-const PREFIX_BYTES_MAX: usize = 1024;
-
-/// Changes are counted within this many of the latest revisions: some minutes of a busy cluster.
-const RECENT_REVISIONS: i64 = 100_000;
+/// The most versions of a key that are listed. They are read under the store's lock.
+const VERSIONS_MAX: i64 = 2560;
 
 /// Visits the keys with `prefix` that `user` may read, in order. It releases the store's lock after
 /// each slice, so a key that changes meanwhile may be seen in either state.
@@ -46,22 +36,34 @@ fn walk(
     prefix: &[u8],
     mut visit: impl FnMut(KeyOutline<'_>) -> ControlFlow<()>,
 ) -> Result<(), KvError> {
-    let mut next = Some(prefix.to_vec());
-    while let Some(first) = next.take() {
-        let store = store.read();
-        let reads_all = is_permitted(&store, user, Access::Read(&[0], &[0]))?;
-        let mut outlines =
-            store.outlines(&first).take_while(|outline| outline.key().starts_with(prefix));
-        for outline in outlines.by_ref().take(SLICE_KEYS) {
-            let is_readable =
-                reads_all || is_permitted(&store, user, Access::Read(outline.key(), &[]))?;
-            if is_readable && visit(outline).is_break() {
-                return Ok(());
-            }
-        }
-        next = outlines.next().map(|outline| outline.key().to_vec());
+    let (mut next, mut has_ended) = (Some(prefix.to_vec()), false);
+    while let Some(first) = next.filter(|_| !has_ended) {
+        next = visit_slice(&store.read(), user, (prefix, &first), |outline| {
+            let flow = visit(outline);
+            has_ended = flow.is_break();
+            flow
+        })?;
     }
     Ok(())
+}
+
+/// Visits some keys from `first` on, until `visit` breaks. Returns the key that follows them.
+pub(super) fn visit_slice(
+    store: &ReadGuard<'_>,
+    user: &AuthInfo,
+    (prefix, first): (&[u8], &[u8]),
+    mut visit: impl FnMut(KeyOutline<'_>) -> ControlFlow<()>,
+) -> Result<Option<Vec<u8>>, KvError> {
+    let reads_all = is_permitted(store, user, Access::Read(&[0], &[0]))?;
+    let mut outlines =
+        store.outlines(first).take_while(|outline| outline.key().starts_with(prefix));
+    for outline in outlines.by_ref().take(SLICE_KEYS) {
+        let is_readable = reads_all || is_permitted(store, user, Access::Read(outline.key(), &[]))?;
+        if is_readable && visit(outline).is_break() {
+            break;
+        }
+    }
+    Ok(outlines.next().map(|outline| outline.key().to_vec()))
 }
 
 /// The keys that contain `text`, whatever the case of its ASCII letters, as JSON. Those that begin
@@ -99,103 +101,34 @@ pub(super) async fn search<B: MemberApi>(
     Ok(found.await.map_err(ApiError::from)?)
 }
 
-/// The figures of some keys.
-#[derive(Clone, Copy, Default, Serialize)]
-struct Figures {
-    /// The keys that exist, and their size with their values.
-    keys: usize,
-    bytes: usize,
-    /// The versions that a compaction would remove.
-    older_versions: usize,
-    /// Their size, if each is as large as the newest version of its key. Memory has no more.
-    older_bytes: usize,
-    /// Puts and deletions within the recent revisions.
-    changes: usize,
-}
-
-impl Figures {
-    fn add(&mut self, outline: KeyOutline<'_>, changes: usize) {
-        let bytes = outline.key().len() + outline.value_bytes().unwrap_or(0);
-        if outline.value_bytes().is_some() {
-            self.keys += 1;
-            self.bytes += bytes;
-        }
-        self.older_versions += outline.older_versions();
-        self.older_bytes += outline.older_versions() * bytes;
-        self.changes += changes;
-    }
-}
-
-/// The largest and the busiest groups of keys. A group's keys are adjacent, so it is ranked when it
-/// ends, and the memory does not depend on the number of groups.
-#[derive(Default)]
-struct Rankings {
-    group: (Vec<u8>, Figures),
-    largest: Vec<(Vec<u8>, Figures)>,
-    busiest: Vec<(Vec<u8>, Figures)>,
-}
-
-impl Rankings {
-    fn end_group(&mut self) {
-        let weights: [fn(&Figures) -> usize; 2] =
-            [|figures| figures.bytes + figures.older_bytes, |figures| figures.changes];
-        for (ranking, weight) in [&mut self.largest, &mut self.busiest].into_iter().zip(weights) {
-            let own = weight(&self.group.1);
-            let place =
-                ranking.partition_point(|(_, figures)| Reverse(weight(figures)) <= Reverse(own));
-            if own > 0 && place < RANKED_MAX {
-                ranking.truncate(RANKED_MAX - 1);
-                ranking.insert(place, self.group.clone());
-            }
-        }
-    }
-}
-
-/// The part of `key` up to the next `/` after `prefix`. A `/` that directly follows the prefix ends
-/// no group, so that `/registry/pods/` is two steps from the top, and not three.
-fn group_of<'a>(key: &'a [u8], prefix: &[u8]) -> &'a [u8] {
-    let from = prefix.len() + 1;
-    let slash = key.get(from..).and_then(|rest| memchr::memchr(b'/', rest));
-    &key[..slash.map_or(key.len(), |at| from + at + 1).min(PREFIX_BYTES_MAX)]
-}
-
-/// What fills the store below `prefix`, and what changes most there, as JSON.
-pub(super) async fn usage<B: MemberApi>(
+/// The latest `count` puts and deletions of `key` that are not compacted, the newest first, as
+/// JSON.
+pub(super) async fn versions<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
-    prefix: &[u8],
+    key: &[u8],
+    count: i64,
 ) -> Result<String, Status> {
     let user = reader(context, credentials).await?;
-    let (store, prefix) = (context.api.store().clone(), prefix.to_vec());
-    let summary = context.compute(move || {
-        let (revision, compacted) = {
-            let store = store.read();
-            (store.revision(), store.compact_revision())
-        };
-        let since = (revision - RECENT_REVISIONS).max(compacted).max(1);
-        let (mut total, mut rankings) = (Figures::default(), Rankings::default());
-        walk(&store, &user, &prefix, |outline| {
-            let (group, changes) = (group_of(outline.key(), &prefix), outline.changes_after(since));
-            if group != rankings.group.0 {
-                rankings.end_group();
-                group.clone_into(&mut rankings.group.0);
-                rankings.group.1 = Figures::default();
-            }
-            rankings.group.1.add(outline, changes);
-            total.add(outline, changes);
-            ControlFlow::Continue(())
-        })?;
-        rankings.end_group();
-        let [largest, busiest] = [rankings.largest, rankings.busiest].map(|ranking| {
-            let row = |(prefix, figures)| (BASE64_STANDARD.encode(prefix), figures);
-            ranking.into_iter().map(row).collect::<Vec<_>>()
-        });
-        let revisions = revision - since;
-        let summary =
-            json!({"total": total, "revisions": revisions, "largest": largest, "busiest": busiest});
-        Ok::<_, KvError>(summary.to_string())
-    });
-    Ok(summary.await.map_err(ApiError::from)?)
+    let store = context.api.store().read();
+    store.permit(&user, Access::Read(key, &[])).map_err(ApiError::from)?;
+
+    let (compacted, count) = (store.compact_revision(), count.clamp(1, VERSIONS_MAX) as usize);
+    let outline = store.outlines(key).next().filter(|outline| outline.key() == key);
+    let (mut listed, mut more, mut is_compacted) = (Vec::new(), false, false);
+    for (revision, is_deletion) in outline.into_iter().flat_map(KeyOutline::versions) {
+        // The version that was current at the compacted revision is the last that is kept.
+        more = listed.len() == count;
+        is_compacted = revision <= compacted;
+        if !more && !(is_compacted && is_deletion) {
+            listed.push(json!({"revision": revision, "is_deletion": is_deletion}));
+        }
+        if more || is_compacted {
+            break;
+        }
+    }
+    let summary = json!({"versions": listed, "more": more, "compacted": compacted, "is_compacted": is_compacted});
+    Ok(summary.to_string())
 }
 
 /// The object of Kubernetes that `key` held at `revision`, as JSON; `null` if it held none.

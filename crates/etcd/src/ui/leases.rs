@@ -29,7 +29,7 @@ const LISTED_MAX: usize = 100;
 /// The most keys shown of one lease or one queue.
 const KEYS_MAX: usize = 8;
 
-/// Only this much of a key or a value is shown and searched.
+/// Only this much of a key is searched, and of a value shown.
 const TEXT_BYTES_MAX: usize = 512;
 
 /// How many leases and keys are examined before other requests run: some hundred microseconds.
@@ -60,14 +60,17 @@ pub(super) async fn leases<B: MemberApi>(
         let key_count = store.lease_keys(id).map_or(0, |keys| keys.len());
         let is_visible =
             (sees_all || key_count > 0) && is_permitted(store, &user, Access::LeaseRead(id))?;
-        let is_named = filter.needle().is_empty() || contains(lease_id_text(id).as_bytes(), filter);
+        // `jangada lease list` pads an ID with zeros, and the keys of locks do not.
+        let names = || [lease_id_text(id), format!("{id:016x}")];
+        let is_named = filter.needle().is_empty()
+            || names().iter().any(|name| contains(name.as_bytes(), filter));
         let mut found = keys().filter(|key| is_named || contains(key, filter)).peekable();
         if !is_visible || !is_named && found.peek().is_none() {
             return Ok(());
         }
         count += 1;
         if listed.len() < LISTED_MAX {
-            let keys: Vec<String> = found.take(KEYS_MAX).map(|key| encode_truncated(key)).collect();
+            let keys: Vec<String> = found.take(KEYS_MAX).map(|key| encode_key(key)).collect();
             listed.push((lease, key_count, keys));
         }
         Ok(())
@@ -164,11 +167,11 @@ fn waiter(store: &ReadGuard<'_>, user: &AuthInfo, kv: &KeyValue) -> Value {
     };
     let mut others = store.lease_keys(kv.lease).into_iter().flatten().take(KEYS_MAX);
     json!({
-        "key": encode_truncated(&kv.key),
+        "key": encode_key(&kv.key),
         "value": encode_truncated(&kv.value),
         "create_revision": kv.create_revision,
         "lease": (kv.lease != 0).then(|| lease_id_text(kv.lease)),
-        "other_key": others.find(is_visible).map(|key| encode_truncated(key)),
+        "other_key": others.find(is_visible).map(|key| encode_key(key)),
     })
 }
 
@@ -221,4 +224,9 @@ fn contains(text: &[u8], part: &Finder<'_>) -> bool {
 /// The beginning of a key or value in base64, as the gateway encodes bytes.
 fn encode_truncated(text: &[u8]) -> String {
     BASE64_STANDARD.encode(truncated(text))
+}
+
+/// As [`encode_truncated`], for a key to which the page links.
+fn encode_key(key: &[u8]) -> String {
+    BASE64_STANDARD.encode(&key[..key.len().min(super::KEY_BYTES_MAX)])
 }

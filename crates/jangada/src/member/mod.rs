@@ -63,6 +63,7 @@ pub use hosted::group::{
     AwaitedSplit, GroupChange, GroupEvent, GroupId, HOST_ID_MAX, Hosting, ParseGroupIdError, Place,
     SPLIT_COMMAND_BYTES_MAX, generation_of, host_of, member_id,
 };
+pub use leadership::causes::Election;
 pub use leadership::first_start::{Consent, FirstStartWait, Witnesses};
 pub use leadership::timers::Now;
 pub use log::repair::{RepairCommand, RepairResult};
@@ -134,6 +135,7 @@ pub struct Member<M: StateMachine> {
     slowness: Slowness,
     /// The last known leader, and the term in which it led.
     leader_last: Option<(Term, NodeId)>,
+    last_election: Option<Election>,
     /// How many leader changes the member has seen since it started.
     leader_changes: u64,
 

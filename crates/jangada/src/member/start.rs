@@ -227,6 +227,7 @@ impl<M: StateMachine> Member<M> {
             suspicion: Suspicion::new(options.election_timeout_us),
             slowness: Slowness::new(options.election_timeout_us),
             leader_last: None,
+            last_election: None,
             leader_changes: 0,
             applying: Applying::default(),
             log: OwnLog::new(begins, last, start.hard_state, now),

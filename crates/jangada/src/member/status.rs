@@ -7,7 +7,7 @@ use jangada_net::handshake::Claim;
 use jangada_raft::{Configuration, Index, LogId, NodeId, SoftState, Term};
 
 use super::time::clocks::is_stray;
-use super::{FirstStartWait, Member, PeerSnapshots};
+use super::{Election, FirstStartWait, Member, PeerSnapshots};
 use crate::machine::StateMachine;
 use crate::machine::applied_state::AppliedState;
 use crate::machine::snapshot::SnapshotSupport;
@@ -99,6 +99,10 @@ pub struct Status {
     pub leader_changes: u64,
     /// Snapshots sent completely since the start.
     pub snapshots_sent: u64,
+    /// The latest election that this member has begun.
+    pub last_election: Option<Election>,
+    /// Whether this member [holds](super::Options::holds_version) the cluster version.
+    pub holds_version: bool,
     /// Snapshots installed since the start.
     pub snapshots_installed: u64,
     /// Snapshot counts by peer, and the transfers in progress.
@@ -200,6 +204,8 @@ impl<M: StateMachine> Member<M> {
             machine_durable: self.machine_durable(),
             leader_changes: self.leader_changes,
             snapshots_sent: self.snapshots.sent,
+            last_election: self.last_election,
+            holds_version: self.options.holds_version,
             snapshots_installed: self.snapshots.installed,
             snapshots_by_peer: self.snapshots.by_peer.clone(),
             needs_snapshot: self.needs_snapshot(),

@@ -200,6 +200,14 @@ impl ConfigBuilder {
         self
     }
 
+    /// Whether this member holds the cluster version, so that no new format or
+    /// [command version](crate::StateMachine::COMMAND_VERSION) comes into use, and you can go back
+    /// to the previous program. That includes all groups of a host. By default `false`.
+    pub fn hold_cluster_version(mut self, holds: bool) -> Self {
+        self.raw.options.holds_version = holds;
+        self
+    }
+
     /// How many bytes of entries are applied between two snapshots of a state in memory. A state
     /// that is larger than this value is saved less often. By default 64 MiB.
     ///

@@ -322,6 +322,20 @@ impl<const MAX: usize> MvccIndex<MAX> {
         newest
     }
 
+    /// The records in a range that were put or deleted after `revision`.
+    pub(crate) fn changed_after(
+        &self,
+        bounds: Bounds<'_>,
+        revision: i64,
+    ) -> impl Iterator<Item = &KeyIndex> {
+        let (start, end) = self.cursors(bounds);
+        let chunks =
+            (start.chunk..).zip(self.chunks.get(start.chunk..=end.chunk).unwrap_or_default());
+        let changed = chunks.filter(move |(_, chunk)| chunk.changed > revision);
+        let records = changed.flat_map(move |(at, chunk)| chunk.part(at, start, end));
+        records.filter(move |record| record.newest().revision.main > revision)
+    }
+
     /// The number of records in a range, including deleted keys. It may be too high while chunks
     /// are encoded.
     pub(crate) fn records(&self, bounds: Bounds<'_>) -> u64 {

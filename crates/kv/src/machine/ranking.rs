@@ -19,6 +19,8 @@ pub(super) struct Ranking {
     limit: usize,
     /// The keys that may still be returned. Among equals, the smaller key comes first.
     candidates: Vec<KeyValue>,
+    /// The bytes of the candidates' keys and values.
+    text_bytes: usize,
     /// Whether a key has fallen behind the limit.
     has_dropped: bool,
 }
@@ -26,18 +28,24 @@ pub(super) struct Ranking {
 impl Ranking {
     pub(super) fn new(target: SortTarget, order: SortOrder, limit: Option<usize>) -> Ranking {
         let limit = limit.unwrap_or(usize::MAX);
-        Ranking { target, order, limit, candidates: Vec::new(), has_dropped: false }
+        Ranking { target, order, limit, candidates: Vec::new(), text_bytes: 0, has_dropped: false }
     }
 
     /// Takes the next keys, in key order.
     pub(super) fn offer(&mut self, kvs: Vec<KeyValue>) {
         // A key that shares its buffer with the newest value would keep that value in memory.
         let detach = |kv: KeyValue| KeyValue { key: Bytes::copy_from_slice(&kv.key), ..kv };
+        self.text_bytes += text_bytes(&kvs);
         self.candidates.extend(kvs.into_iter().map(detach));
         // Waiting for twice the limit keeps the cost of each key logarithmic.
         if self.candidates.len() / 2 >= self.limit {
             self.keep_best();
         }
+    }
+
+    /// The memory of the candidates, in bytes. Sorting them takes half as many places again.
+    pub(super) fn bytes(&self) -> usize {
+        self.candidates.len() * size_of::<KeyValue>() * 3 / 2 + self.text_bytes
     }
 
     /// Returns the keys in sort order, and whether the limit has left any out.
@@ -56,7 +64,12 @@ impl Ranking {
         });
         self.has_dropped |= self.candidates.len() > self.limit;
         self.candidates.truncate(self.limit);
+        self.text_bytes = text_bytes(&self.candidates);
     }
+}
+
+fn text_bytes(kvs: &[KeyValue]) -> usize {
+    kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
 }
 
 fn compare(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {

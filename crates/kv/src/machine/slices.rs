@@ -194,17 +194,37 @@ impl RangeSlices {
 
     /// Returns a second reader of the remaining keys, so that they can be measured first and sent
     /// later. Compactions wait for both, but for no longer than [`PIN_MS_MAX`](crate::PIN_MS_MAX).
-    /// `None` if the range is sorted, done or not begun.
+    /// `None` if the range is done, not begun, or still being sorted.
     ///
     /// # Errors
     /// A compaction has overtaken the read.
     pub fn fork(&mut self, reader: &ReadHandle) -> Result<Option<RangeSlices>, KvError> {
-        let (Pass::Scan, Some(at)) = (&self.pass, self.at) else { return Ok(None) };
+        let (pass, at) = match (&self.pass, self.at) {
+            (Pass::Scan, Some(at)) => (Pass::Scan, at),
+            (Pass::Ranked(keys), Some(at)) => (Pass::Ranked(keys.clone()), at),
+            _ => return Ok(None),
+        };
         let guard = reader.read();
         guard.store().check_readable(at, self.pin.as_ref())?;
         let pin = Some(self.pin.get_or_insert_with(|| guard.store().pins.pin()).clone());
         let range = self.range.clone();
-        Ok(Some(RangeSlices { range, pass: Pass::Scan, pin, planned: None, ..*self }))
+        Ok(Some(RangeSlices { range, pass, pin, planned: None, ..*self }))
+    }
+
+    /// The memory that sorting takes at the moment, in bytes.
+    #[must_use]
+    pub fn sorting_bytes(&self) -> usize {
+        match &self.pass {
+            Pass::Rank { ranking, .. } => ranking.bytes(),
+            Pass::Ranked(keys) => keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum(),
+            Pass::Scan | Pass::Done => 0,
+        }
+    }
+
+    /// Whether the keys are still being sorted, so that no slice has returned any.
+    #[must_use]
+    pub fn is_sorting(&self) -> bool {
+        matches!(self.pass, Pass::Rank { .. })
     }
 
     /// Whether the last slice has been read.

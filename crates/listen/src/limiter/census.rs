@@ -18,7 +18,30 @@ const INCIDENTS_MAX: usize = 64;
 /// How many of a client's addresses are listed.
 const ADDRESSES_MAX: usize = 4;
 
-/// One connected client: a user, a certificate's common name or an address.
+/// How many clients' closed connections are remembered, and for how long.
+const DEPARTED_MAX: usize = 1024;
+const DEPARTED_TIME: Duration = Duration::from_secs(120);
+
+/// The requests of closed connections, and when each client has closed its last. A script that
+/// connects for each request would otherwise never be seen.
+#[derive(Default)]
+pub(super) struct Departed(HashMap<ClientId, (u64, Instant)>);
+
+impl Departed {
+    pub(super) fn add(&mut self, client: ClientId, requests: u64) {
+        if self.0.len() >= DEPARTED_MAX && !self.0.contains_key(&client) {
+            // The quieter half makes way at once, so that the cost for each connection is constant.
+            let mut all: Vec<_> = self.0.drain().collect();
+            all.sort_unstable_by_key(|(_, (requests, _))| *requests);
+            self.0.extend(all.split_off(DEPARTED_MAX / 2));
+        }
+        let now = Instant::now();
+        let (total, last) = self.0.entry(client).or_insert((0, now));
+        (*total, *last) = (*total + requests, now);
+    }
+}
+
+/// One client: a user, a certificate's common name or an address.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClientUsage {
     /// Its name or address.
@@ -27,7 +50,7 @@ pub struct ClientUsage {
     pub addresses: Vec<IpAddr>,
     /// Its open connections.
     pub connections: usize,
-    /// The requests on those connections so far.
+    /// The requests on those connections so far, and on those that it has closed lately.
     pub requests: u64,
     /// The memory of its open calls, watchers, and large requests and responses.
     pub memory_bytes: usize,
@@ -74,7 +97,7 @@ impl Incidents {
 }
 
 impl Limiter {
-    /// The connected clients, in no order. It takes time in proportion to the connections.
+    /// The present and recent clients, in no order. It takes time in proportion to the connections.
     #[must_use]
     pub fn clients(&self) -> Vec<ClientUsage> {
         let mut clients = HashMap::<ClientId, ClientUsage>::new();
@@ -89,6 +112,12 @@ impl Limiter {
             usage.addresses.dedup();
             usage.addresses.truncate(ADDRESSES_MAX);
         }
+        let mut departed = lock(&self.0.departed);
+        departed.0.retain(|_, (_, last)| last.elapsed() < DEPARTED_TIME);
+        for (client, (requests, _)) in &departed.0 {
+            clients.entry(client.clone()).or_default().requests += requests;
+        }
+        drop(departed);
         for resource in [Resource::Streams, Resource::Requests, Resource::Responses] {
             let holders = self.pool(resource).holders();
             for (account, bytes) in holders {

@@ -26,17 +26,19 @@ mod slot;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use buffers::Buffers;
+use census::Departed;
 use census::Incidents;
 pub use census::{Action, ClientUsage, Incident};
 pub use limits::Limits;
 use pool::Pool;
-use rate::Rate;
+use rate::Rates;
 pub use response::{NoRoom, ResponseMemory};
 #[cfg(any(test, feature = "http2"))]
 pub(crate) use share::TURN;
@@ -141,7 +143,8 @@ struct Pools {
     /// The buffers that responses share.
     buffers: Mutex<Buffers>,
     /// The configured rates, by user.
-    rates: HashMap<String, Rate>,
+    rates: Rates,
+    departed: Mutex<Departed>,
     incidents: Mutex<Incidents>,
     /// The number of the newest connection.
     connection_last: AtomicU64,
@@ -164,11 +167,11 @@ impl Limiter {
     #[must_use]
     pub fn new(limits: &Limits) -> Limiter {
         let pool = |resource| Mutex::new(Pool::new(resource, limits));
-        let rates = limits.rates.iter().map(|(user, rate)| (user.clone(), Rate::new(*rate)));
         Limiter(Arc::new(Pools {
             pools: Resource::ALL.map(pool),
             buffers: Mutex::default(),
-            rates: rates.collect(),
+            rates: Rates::new(&limits.rates),
+            departed: Mutex::default(),
             incidents: Mutex::default(),
             connection_last: AtomicU64::new(0),
             response_bytes: limits.total(Resource::Responses),
@@ -207,7 +210,12 @@ impl Limiter {
     /// How many requests were refused because their user had exceeded its rate.
     #[must_use]
     pub fn refused_by_rate(&self) -> u64 {
-        self.0.rates.values().map(Rate::refused).sum()
+        self.0.rates.refused()
+    }
+
+    /// Replaces [`Limits::rates`].
+    pub fn set_rates(&self, rates: &BTreeMap<String, NonZeroU32>) {
+        self.0.rates.set(rates);
     }
 
     fn pool(&self, resource: Resource) -> MutexGuard<'_, Pool> {

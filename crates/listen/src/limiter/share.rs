@@ -138,7 +138,7 @@ impl Share {
     #[must_use]
     pub fn is_within_rate(&self, name: &str) -> bool {
         let account = &self.0;
-        let is_admitted = account.limiter.0.rates.get(name).is_none_or(|rate| rate.admit(name));
+        let is_admitted = account.limiter.0.rates.admit(name);
         if !is_admitted {
             account.note("rate", Action::Refused);
         }
@@ -341,6 +341,15 @@ struct Queued<'a> {
     amount: usize,
     /// `None` once a [`Grant`] has taken over.
     ticket: Option<Ticket>,
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        let requests = *self.requests.get_mut();
+        if requests > 0 {
+            lock(&self.limiter.0.departed).add(self.client(), requests);
+        }
+    }
 }
 
 impl Drop for Queued<'_> {

@@ -70,7 +70,8 @@ mod key_file {
 
     pub(super) fn read_key_file(path: &Path) -> Result<Key, String> {
         let invalid = |problem: &str| {
-            format!("{} {problem}; 'age-keygen -o FILE' writes a key", path.display())
+            let advice = "give it the cluster's key, or for a new one run 'age-keygen -o FILE'";
+            format!("{} {problem}; {advice}", path.display())
         };
         let text = jangada_text::read(path)
             .map_err(|error| invalid(&format!("cannot be read ({error})")))?;

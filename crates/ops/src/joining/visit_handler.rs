@@ -187,8 +187,10 @@ struct State {
     began_empty: bool,
     /// Why the server runs no member.
     reason: String,
-    /// When a reason was last logged, and which one. The text is empty if that was no warning yet.
+    /// When a reason was last logged, and which one.
     logged: Option<(Duration, String)>,
+    /// When the first reason was logged.
+    waits_since: Option<Duration>,
 }
 
 enum Role {
@@ -226,6 +228,7 @@ impl VisitHandler {
             began_empty: false,
             reason: String::new(),
             logged: None,
+            waits_since: None,
         });
         let journal = Arc::new(journal);
         let now = Box::new(move || clock.now());
@@ -389,7 +392,7 @@ impl VisitHandler {
         };
 
         if is_due {
-            let mut warned_of = reason.clone();
+            let has_lasted = now >= *state.waits_since.get_or_insert(now) + SAME_REASON_INTERVAL;
             let has_data = matches!(state.role, Role::Member(_))
                 || matches!(state.orders.server, ServerState::HasData | ServerState::Serves);
             match state.role {
@@ -397,15 +400,11 @@ impl VisitHandler {
                 Role::Newcomer { local_data, .. } if local_data.source.has_history() => {
                     tracing::warn!(reason, "this server has data to move, and waits");
                 }
-                _ if state.logged.is_some() => tracing::warn!(reason, "{NO_DATA}"),
-                // Every first start waits for a moment, so the warning comes only if that lasts.
-                // Until then, the reason still counts as new.
-                _ => {
-                    tracing::info!(reason, "{NO_DATA}");
-                    warned_of.clear();
-                }
+                _ if has_lasted => tracing::warn!(reason, "{NO_DATA}"),
+                // Every first start waits for a while.
+                _ => tracing::info!(reason, "{NO_DATA}"),
             }
-            state.logged = Some((now, warned_of));
+            state.logged = Some((now, reason.clone()));
         }
         state.reason = reason;
     }

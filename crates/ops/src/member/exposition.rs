@@ -80,6 +80,10 @@ impl<A: Application, R: Runtime> LocalMember<A, R> {
         let mut family = exposition.family("jangada_cluster_version", Kind::Gauge, help);
         family.sample(&[("part", "features")], versions.feature_level);
         family.sample(&[("part", "commands")], versions.commands);
+        let help = "1 if this member keeps the cluster version from rising.";
+        exposition
+            .family("jangada_holds_cluster_version", Kind::Gauge, help)
+            .sample(&[], u8::from(self.handle().with_status(|status| status.holds_version)));
     }
 
     pub(super) fn expose_clock(&self, exposition: &mut Exposition) {

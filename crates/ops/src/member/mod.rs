@@ -5,6 +5,7 @@ mod clock;
 mod disk_driver;
 mod disks;
 mod exposition;
+mod health;
 mod tasks;
 mod transfers;
 
@@ -21,6 +22,7 @@ use jangada_raft::RoleKind;
 use crate::application::Application;
 use crate::cluster::{Cluster, Startup, Status};
 use crate::errors::{MembershipError, RequestError};
+use crate::health::Health;
 use crate::membership::{self, Change, Connectivity, Member, Rules};
 use crate::metrics::Metrics;
 use crate::prometheus::Exposition;
@@ -28,6 +30,7 @@ use crate::runtime::{Runtime, TokioRuntime};
 use crate::traces::{self, ProposalSpans};
 use clock::{ClusterClock, EntryTime};
 use disks::{DiskReport, DiskResponse, Disks, Shortage};
+pub(crate) use health::report;
 pub use tasks::cluster_tasks;
 
 /// The reply to a command of the application `A`.
@@ -458,6 +461,10 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
         }
     }
 
+    fn health(&self) -> Health {
+        health::health(self)
+    }
+
     fn status(&self) -> Status {
         let Inner { member, counts, runtime, starting_until, has_served, .. } = &*self.inner;
         let is_cut_off = self.is_cut_off();
@@ -492,6 +499,7 @@ impl<A: Application, R: Runtime> Cluster for LocalMember<A, R> {
                 .contains(&NodeId(member.member_id)),
             is_quarantined: status.refuses_requests(),
             is_recovering: status.is_recovering,
+            holds_version: status.holds_version,
             leader_changes: status.leader_changes,
             proposals_pending: counts.pending.load(Ordering::Relaxed),
             proposals_failed: counts.failed.load(Ordering::Relaxed),

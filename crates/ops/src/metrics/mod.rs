@@ -34,7 +34,7 @@ pub struct Metrics {
     pub(crate) round_trips: RoundTrips,
     /// Set once a schedule of backups runs.
     pub(crate) backups: OnceLock<std::sync::Arc<BackupStatus>>,
-    /// What this server has done to its cluster, if it joins automatically.
+    /// What this server has done to its cluster, and what it has seen happen.
     pub journal: OnceLock<Arc<Journal>>,
     /// See [`Metrics::include`].
     included: Mutex<Vec<Arc<dyn Expose>>>,

@@ -5,6 +5,7 @@ use jangada::NodeId;
 use crate::MemberId;
 use crate::application::Application;
 use crate::cluster::Cluster;
+use crate::journal::{EventKind, Journal};
 use crate::member::LocalMember;
 use crate::membership::Member;
 
@@ -22,10 +23,16 @@ pub(super) async fn follow(api: LocalMember<impl Application>) {
     let voters = || api.handle().membership().configuration().voters.clone();
     let (mut before, mut voted) = (api.members(), voters());
     while watch.changed().await.is_some() {
+        let has_served = !api.status().is_starting;
         update_names(&mut before, &api);
         let (now, votes) = (api.members(), voters());
         let is_promoted = |id| votes.contains(&NodeId(id)) && !voted.contains(&NodeId(id));
-        changes(&before, &now, is_promoted).into_iter().for_each(log);
+        for change in changes(&before, &now, is_promoted) {
+            log(change);
+            // A member that catches up replays old changes, which would get today's time.
+            let journal = api.metrics().journal.get().filter(|_| has_served);
+            journal.inspect(|journal| note(journal, change));
+        }
         (before, voted) = (now, votes);
     }
 }
@@ -60,11 +67,34 @@ fn changes<'a>(
     removed.chain(present).collect()
 }
 
+impl<'a> Change<'a> {
+    fn member(self) -> &'a Member {
+        let (Change::Added(member)
+        | Change::Removed(member)
+        | Change::Promoted(member)
+        | Change::Moved(member)) = self;
+        member
+    }
+}
+
+fn note(journal: &Journal, change: Change<'_>) {
+    let Member { id, name, peer_urls, .. } = change.member();
+    let (id, urls) = (MemberId(*id), peer_urls.join(","));
+    let what = match change {
+        Change::Added(_) => format!("was added at {urls}"),
+        Change::Removed(_) => "was removed".to_owned(),
+        Change::Promoted(_) => "votes".to_owned(),
+        Change::Moved(_) => format!("has moved to {urls}"),
+    };
+    let text = match name.as_str() {
+        "" => format!("the member {id} {what}"),
+        name => format!("the member {name} ({id}) {what}"),
+    };
+    journal.note(EventKind::Membership, text, Some(format!("member {id} {what}")));
+}
+
 fn log(change: Change<'_>) {
-    let (Change::Added(member)
-    | Change::Removed(member)
-    | Change::Promoted(member)
-    | Change::Moved(member)) = change;
+    let member = change.member();
     let (id, peer_urls) = (MemberId(member.id), member.peer_urls.join(","));
     let Member { name, is_learner, .. } = member;
     match change {

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod checks;
+mod events;
 mod membership_log;
 mod probe;
 mod quorum;
@@ -17,9 +18,12 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use crate::application::Application;
 use crate::member::LocalMember;
+pub use events::save_last_events;
 
 /// What a member's monitors watch.
 pub struct Monitored {
+    /// The member's folder, which keeps its events.
+    pub folder: PathBuf,
     /// Files of certificates.
     pub certificates: Vec<PathBuf>,
     /// Secures probes of the peers.
@@ -40,7 +44,7 @@ pub fn spawn_monitors<A: Application>(
     member: &LocalMember<A>,
     monitored: Monitored,
 ) -> Vec<JoinHandle<()>> {
-    let Monitored { certificates, security, has_page } = monitored;
+    let Monitored { folder, certificates, security, has_page } = monitored;
     let metrics = || Arc::clone(member.metrics());
     let mut tasks = vec![
         spawn_local(probe::probe(member.clone(), security, metrics())),
@@ -48,6 +52,9 @@ pub fn spawn_monitors<A: Application>(
         spawn_local(membership_log::follow(member.clone())),
         spawn_local(checks::run(member.clone())),
     ];
+    if let Some(journal) = member.metrics().journal.get() {
+        tasks.push(spawn_local(events::follow(member.clone(), Arc::clone(journal), &folder)));
+    }
     if has_page {
         tasks.push(spawn_local(reporter::run(member.clone(), metrics())));
     }

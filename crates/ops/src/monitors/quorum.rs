@@ -7,6 +7,7 @@
 //!    counts as having a quorum.
 //! 2. Only the leader reports other missing members.
 //! 3. A condition is reported after [`GRACE_PERIOD`], then every [`REPEAT`] or when it changes.
+//!    Missing learners alone are reported only after [`REPEAT`], because each is missing at first.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -107,6 +108,7 @@ impl QuorumWatch {
         self.present = Some((condition, since));
         let grace_period = match condition {
             Condition::NoLeader => self.leader_grace_period,
+            Condition::MembersMissing if report.reachable.len() == report.voters => REPEAT,
             Condition::QuorumLost | Condition::MembersMissing => GRACE_PERIOD,
         };
         let is_due = match &self.logged {
@@ -312,7 +314,7 @@ mod tests {
         harness.configuration.learners = vec![NodeId(4)];
         let missed = "3 of 3 members reachable (m1, m2, m3), 2 needed: writes are accepted, but m4 \
                       cannot be reached";
-        assert_eq!(harness.observe(9, 1, &[2, 3]), [line(4, missed)]);
+        assert_eq!(harness.observe(70, 1, &[2, 3]), [line(61, missed)]);
     }
 
     #[test]

@@ -2,16 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use jangada::NodeId;
 
 use crate::application::Application;
 use crate::cluster::Cluster;
-use crate::member::LocalMember;
-use crate::metrics::{self, Metrics};
-use crate::overview::{self, Load, Report, SAMPLE_INTERVAL_MS};
+use crate::member::{LocalMember, report};
+use crate::metrics::Metrics;
+use crate::overview::{self, Load, SAMPLE_INTERVAL_MS};
 
 /// The interval of reports while a page is open on any member.
 const WATCHED_INTERVAL_MS: i64 = 500;
@@ -92,38 +91,6 @@ impl Copies {
     fn log(&mut self, of_others: BTreeSet<String>) {
         of_others.difference(&self.logged).for_each(|line| tracing::warn!("{line}"));
         self.logged = of_others;
-    }
-}
-
-fn report(api: &LocalMember<impl Application>, metrics: &Metrics, load: Load) -> Report {
-    let (status, usage) = (api.node_status(), api.application().usage());
-    let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let expiry_s = metrics.certificates.first_expiry();
-    Report {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        uptime_ms: metrics.overview.now_ms(),
-        applied: status.applied_state.applied.index.0,
-        is_quarantined: status.refuses_requests(),
-        needs_snapshot: status.needs_snapshot,
-        is_disk_full: api.is_disk_full(),
-        is_memory_full: api.lacks_space() && !api.is_disk_full(),
-        cannot_serve: status.soft_state.leader.is_some() && api.status().is_unavailable(),
-        stray_clock_ms: status.is_clock_stray().then_some(status.clock_offset_ms),
-        log_stalled_ms: status.log_stalled_us / 1000,
-        log_bytes: api.node_metrics().log_bytes.load(Ordering::Relaxed),
-        store_file_bytes: usage.file_bytes,
-        quota_bytes: usage.quota_bytes,
-        watchers: usage.watchers,
-        slow_watchers: usage.slow_watchers,
-        certificate_left_s: expiry_s.map(|expiry_s| expiry_s.saturating_sub_unsigned(now_s)),
-        backup: metrics.backups.get().map(|backups| backups.report()),
-        load: Load {
-            store_bytes: usage.in_use_bytes,
-            memory_bytes: metrics::resident_bytes(),
-            ..load
-        },
-        copies_seen: Vec::new(),
-        notices: metrics.journal.get().map(|journal| journal.notices()).unwrap_or_default(),
     }
 }
 

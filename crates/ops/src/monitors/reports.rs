@@ -13,6 +13,7 @@ use super::quorum::{Condition, QuorumView, QuorumWatch};
 use super::slow_disk::{DiskReports, SlowDiskObservation};
 use crate::application::Application;
 use crate::cluster::{Cluster, Status};
+use crate::journal::EventKind;
 use crate::member::LocalMember;
 use crate::{Metrics, names};
 
@@ -20,7 +21,7 @@ use crate::{Metrics, names};
 /// candidate asks each voter at least every two.
 const SILENT_TIMEOUTS: u32 = 3;
 
-fn learn_names(application: &impl Application) {
+pub(super) fn learn_names(application: &impl Application) {
     let members = application.published();
     names::learn(members.iter().map(|member| (member.id, &*member.name)));
 }
@@ -233,6 +234,9 @@ impl Reports {
         }
         if leader.is_none() && api.node_status().is_recovering {
             description.push_str("; this member does not vote, since it is recovering");
+        }
+        if let Some(journal) = self.metrics.journal.get() {
+            journal.note(EventKind::Alarm, description.clone(), None);
         }
         let listed =
             |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");

@@ -34,6 +34,8 @@ pub struct Overview {
     board: Mutex<Board>,
     /// Notified when the next report is due earlier than planned.
     pub(crate) report_now: Notify,
+    /// Notified when the term or its leader has changed.
+    pub(crate) leader_changed: Notify,
     /// The durations of successful writes, which the fronts record.
     pub write_latency: Histogram,
     /// The same for reads.
@@ -48,6 +50,7 @@ impl Default for Overview {
             began: Instant::now(),
             board: Mutex::default(),
             report_now: Notify::new(),
+            leader_changed: Notify::new(),
             write_latency: latency(),
             read_latency: latency(),
         }
@@ -80,6 +83,7 @@ impl Overview {
     pub(crate) fn note_leader(&self, term: u64, leader: Option<u64>) {
         if self.board().note_leader(self.now_ms(), term, leader) {
             self.report_now.notify_one();
+            self.leader_changed.notify_one();
         }
     }
 }

@@ -22,7 +22,25 @@ pub(super) fn read(path: &Path) -> Result<BTreeMap<&'static str, Value>, ConfigE
     if length > FILE_BYTES_MAX {
         return Err(malformed(path, format!("it has {length} bytes, more than {FILE_BYTES_MAX}")));
     }
-    parse(path, &jangada_text::read(path).map_err(unreadable)?)
+    let mut settings = parse(path, &jangada_text::read(path).map_err(unreadable)?)?;
+    if settings.get("relative-to-config-file") == Some(&Value::Bool(true)) {
+        let absolute = std::path::absolute(path).map_err(unreadable)?;
+        resolve_paths(&mut settings, absolute.parent().expect("a file is in a directory"));
+    }
+    Ok(settings)
+}
+
+fn resolve_paths(settings: &mut BTreeMap<&'static str, Value>, directory: &Path) {
+    for (name, value) in settings {
+        let is_path = table::find(name).is_some_and(|setting| setting.kind == Kind::Path);
+        match value {
+            Value::Text(text) if *name == "audit-log" && text == "stdout" => {}
+            Value::Text(text) if is_path => {
+                *text = directory.join(&text).to_string_lossy().into_owned();
+            }
+            _ => {}
+        }
+    }
 }
 
 fn malformed(path: &Path, problem: String) -> ConfigError {

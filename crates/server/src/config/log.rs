@@ -12,12 +12,12 @@ use jangada_ops::{FATAL_TARGET, names, timestamp};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Metadata, Subscriber};
-use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::{LookupSpan, Registry};
+use tracing_subscriber::{Layer, reload};
 
 use super::error::ConfigError;
 use super::log_output::{DroppedNote, Outputs};
@@ -81,6 +81,9 @@ impl LogConfig {
 /// The outputs of the process's log.
 static OUTPUTS: OnceLock<Arc<Outputs>> = OnceLock::new();
 
+/// Replaces the filter of the process's log.
+static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
+
 /// Installs the process's log. Only the first call has an effect.
 ///
 /// Lines for pipes, sockets and terminals are queued, so keep the guard until the process ends. An
@@ -92,20 +95,33 @@ static OUTPUTS: OnceLock<Arc<Outputs>> = OnceLock::new();
 pub fn install_log(config: &LogConfig) -> Result<LogGuard, ConfigError> {
     let outputs = open_outputs(config)?;
     let layer = layer(config.format, Arc::clone(OUTPUTS.get_or_init(|| outputs)));
-    let level = match config.level {
+    let (filter, handle) = reload::Layer::new(filter(config.level));
+    let subscriber = tracing_subscriber::registry().with(layer.with_filter(filter));
+    if tracing::subscriber::set_global_default(subscriber).is_ok() {
+        FILTER.get_or_init(|| handle);
+    }
+    Ok(LogGuard(()))
+}
+
+/// Changes the level of the installed log.
+pub(crate) fn set_log_level(level: LogLevel) {
+    if let Some(handle) = FILTER.get() {
+        handle.reload(filter(level)).expect("the log is installed for good");
+    }
+}
+
+fn filter(level: LogLevel) -> Targets {
+    let level = match level {
         LogLevel::Debug => LevelFilter::DEBUG,
         LogLevel::Info => LevelFilter::INFO,
         LogLevel::Warn => LevelFilter::WARN,
         LogLevel::Error => LevelFilter::ERROR,
     };
-    let filter = Targets::new()
+    Targets::new()
         .with_default(level.min(LevelFilter::WARN))
         .with_target("jangada", level)
         // It warns about single frames, so any client could fill the log.
-        .with_target("h2", LevelFilter::OFF);
-    let subscriber = tracing_subscriber::registry().with(layer.with_filter(filter));
-    let _ = tracing::subscriber::set_global_default(subscriber);
-    Ok(LogGuard(()))
+        .with_target("h2", LevelFilter::OFF)
 }
 
 /// When dropped, waits up to a second until the queued log lines are written.

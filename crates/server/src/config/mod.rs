@@ -65,6 +65,7 @@ pub use jangada_ops::{ClusterId, FATAL_TARGET, MemberId, Scheme, Url, UrlError};
 pub use joining::Joining;
 pub(crate) use listen::{ConsulListeners, Listener, Listeners};
 pub(crate) use log::flush_log;
+pub(crate) use log::set_log_level;
 pub use log::{LogConfig, LogFormat, LogGuard, LogLevel, install_log};
 pub use setting::{Kind, Setting, State};
 use settings::Settings;

@@ -104,6 +104,13 @@ const MEMBER: &[Setting] = &[
         "configuration file in YAML or JSON, which replaces all flags and environment variables",
     ),
     Setting::supported(
+        "relative-to-config-file",
+        Bool,
+        "false",
+        "in a configuration file: let its relative paths begin at its own directory, and not at \
+         the working directory",
+    ),
+    Setting::supported(
         "force-new-cluster",
         Bool,
         "false",

@@ -20,6 +20,7 @@ mod joining;
 mod layout;
 mod machine;
 mod process;
+mod reload;
 mod restore;
 mod rollback;
 mod root_user;
@@ -44,7 +45,7 @@ use jangada_etcd::{ApiService, Settings};
 use jangada_kv::{EngineError, ReadHandle};
 use jangada_listen::raise_open_files_limit;
 use jangada_net::{MemberList, PeerListener, Security, TransportLimits};
-use jangada_ops::audit::AuditLog;
+use jangada_ops::audit::{AuditLog, Output};
 use jangada_ops::joining::{ExitCause, Start, StopCause};
 use jangada_ops::life_cycle::{FileSystem, LocalFiles, Phase};
 use jangada_ops::traces::Tracer;
@@ -64,6 +65,7 @@ use join::JoinError;
 use joining::Outcome;
 pub use joining::{InitOffer, read_secret};
 use process::{Process, run_members};
+pub use reload::Reloader;
 pub use restore::{Restoration, Restored, restore};
 pub use start::has_data;
 pub use survivor::{FormerMember, StoppedMember};
@@ -110,7 +112,8 @@ impl From<ExitCause> for RunError {
 /// The text of an error of the library. Its advice must suit any application, so this adds the
 /// server's commands and flags that carry it out.
 fn with_commands(error: &NodeError) -> String {
-    const ADD: &str = "jangada member add, then start it with --initial-cluster-state existing";
+    const ADD: &str = "jangada member add, then start it with --initial-cluster-state existing; \
+                       with --initial-cluster-state auto, only declare it again";
     match error {
         NodeError::Ended(StopReason::Removed(_)) | NodeError::Start(StartError::Removed(_)) => {
             format!("{error} ({ADD})")
@@ -133,10 +136,11 @@ fn with_commands(error: &NodeError) -> String {
 ///
 /// # Errors
 /// Why the member could not run. No data is lost.
-pub fn run(config: Config) -> Result<(), RunError> {
+pub fn run(config: Config, reloader: Reloader) -> Result<(), RunError> {
     std::panic::set_hook(Box::new(|panic| broken(panic)));
     security::check_authorities(&config)?;
     security::check_peer_certificates(&config)?;
+    create_audit_directory(&config)?;
     let audit_log = config.audit.clone().map(|settings| AuditLog::open(settings, &config.name));
     let audit_log = audit_log.transpose().map_err(ConfigError::AuditLog)?;
     let tracer = config.traces.as_ref().map(Tracer::start).transpose();
@@ -145,15 +149,28 @@ pub fn run(config: Config) -> Result<(), RunError> {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    let ended = run_members(config, audit_log.clone(), tracer.clone());
+    let ended = run_members(config, reloader, audit_log.clone(), tracer.clone());
     audit_log.inspect(AuditLog::close);
     tracer.inspect(Tracer::stop);
     ended
 }
 
+/// Creates the directory of the audit log if it is also on the way to the data directory. Any other
+/// that is missing may be a volume that is not mounted.
+fn create_audit_directory(config: &Config) -> std::io::Result<()> {
+    let Some(Output::File { path, .. }) = config.audit.as_ref().map(|audit| &audit.output) else {
+        return Ok(());
+    };
+    match path.parent().filter(|folder| folder.is_absolute() && config.data_dir.starts_with(folder))
+    {
+        Some(folder) => LocalFiles.create_private_folder(folder),
+        None => Ok(()),
+    }
+}
+
 /// Opens the ports and runs a member until it stops. A newcomer first finds out which that is.
 fn run_member(process: &Process, phase: &Phase) -> Result<(), RunError> {
-    let Process { joiner, directory, audit_log, tracer, .. } = process;
+    let Process { joiner, directory, audit_log, tracer, reloader, .. } = process;
     let mut config = process.config.clone();
     let joins = config.joining.is_some();
     let mut has_log = *phase == Phase::Member;
@@ -239,9 +256,9 @@ fn run_member(process: &Process, phase: &Phase) -> Result<(), RunError> {
     metrics.journal.get_or_init(|| Arc::clone(handler.journal()));
     if joins {
         handler.host(ids.0, opened.handle());
-        if config.force_new_cluster {
-            handler.journal().record_force();
-        }
+    }
+    if config.force_new_cluster {
+        handler.journal().record_force();
     }
     forced.record(&opened.record())?;
     layout::guard_log(&config);
@@ -257,6 +274,7 @@ fn run_member(process: &Process, phase: &Phase) -> Result<(), RunError> {
     let etcd_metrics = Arc::new(etcd_metrics(&config, Arc::clone(&metrics), store_metrics));
     let service = ApiService::new(api.clone(), settings(&config), etcd_metrics);
     let service = service.with_audit_log(audit_log.clone()).with_tracer(tracer.clone());
+    reloader.apply_to(service.client_limiter());
     let client_runtime = jangada_listen::client_runtime(service.settings().limits.threads)?;
     let clients = client_runtime.handle().clone();
     let for_clients = (clients.clone(), &service.settings().limits);
@@ -529,6 +547,11 @@ fn settings(config: &Config) -> Settings {
         learners_max: limits.learners_max,
         grpc_gateway: config.grpc_gateway,
         ui: config.ui,
+        catalog: Some(jangada_etcd::settings::CatalogSummaries {
+            services: jangada_consul::summaries::services,
+            locks: jangada_consul::summaries::locks,
+        }),
+        installation: security::installation(config),
         watch_progress_interval: limits.watch_progress_interval,
         election_timeout: config.election_timeout,
         ..defaults

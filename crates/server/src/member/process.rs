@@ -9,12 +9,13 @@ use jangada_ops::life_cycle::{self, DataDirectory, Ending, Found, LocalFiles, Ph
 use jangada_ops::traces::Tracer;
 use jangada_wal::Wal;
 
-use super::{RunError, has_data, joining, run_member};
+use super::{Reloader, RunError, has_data, joining, run_member};
 use crate::config::{Config, ConfigError, Directories};
 
 /// What outlives the members of a server.
 pub(super) struct Process {
     pub(super) config: Config,
+    pub(super) reloader: Reloader,
     pub(super) joiner: Joiner,
     pub(super) directory: DataDirectory,
     pub(super) audit_log: Option<AuditLog>,
@@ -29,6 +30,7 @@ pub(super) struct Process {
 /// declared, the server joins again as a new one.
 pub(super) fn run_members(
     mut config: Config,
+    reloader: Reloader,
     audit_log: Option<AuditLog>,
     tracer: Option<Tracer>,
 ) -> Result<(), RunError> {
@@ -37,6 +39,7 @@ pub(super) fn run_members(
     let directory = config.directory(LocalFiles)?;
     let mut process = Process {
         config,
+        reloader,
         joiner: joiner.clone(),
         directory: directory.clone(),
         audit_log,

@@ -1,9 +1,12 @@
 //! TLS for a running member's listeners and its peer transport.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use jangada_net::Security;
+use jangada_ops::health::{Installation, Protections};
 use jangada_tls::{
     Acceptor, AcceptorSettings, Dialer, DialerSettings, Handshakes, KeyPair, PeerSecurity,
     TlsError, Trust, self_signed,
@@ -210,4 +213,32 @@ pub(super) fn certificate_files(config: &Config) -> Vec<PathBuf> {
     files.sort();
     files.dedup();
     files
+}
+
+/// What `jangada doctor` and `jangada setup` check of this server's flags and files.
+pub(super) fn installation(config: &Config) -> Installation {
+    let (client, peer) = (&config.tls.client, &config.tls.peer);
+    let is_protected = |url: &Url| {
+        let is_loopback = url.host().parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+        let is_local = url.socket_path().is_some() || url.host() == "localhost" || is_loopback;
+        is_local || url.scheme() == Scheme::Https
+    };
+    let peers_use_tls = config.listen_peer_urls.iter().all(|url| url.scheme() == Scheme::Https);
+    let mut client_urls = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
+    let protections = Protections {
+        has_client_tls: client_urls.all(is_protected),
+        has_peer_certificates: peers_use_tls && peer.own.is_some() && peer.trusted.is_some(),
+        compacts: config.auto_compaction.is_some(),
+        encrypts_backups: config.backup_key_file.is_some(),
+        has_external_backups: config.external_backups.is_some(),
+    };
+
+    let mut certificates = BTreeMap::new();
+    for (prefix, side) in [("", client), ("peer-", peer)] {
+        let own = side.own.as_ref().map(|pair| ("cert-file", pair.certificate.clone()));
+        let trusted = side.trusted.clone().map(|path| ("trusted-ca-file", path));
+        let files = own.into_iter().chain(trusted);
+        certificates.extend(files.map(|(flag, path)| (format!("{prefix}{flag}"), path)));
+    }
+    Installation { protections, data_dir: config.data_dir.clone(), certificates }
 }

@@ -158,6 +158,7 @@ pub(super) async fn serve(
             has_transferred = transfer_leadership(&handle, election_timeout).await;
         }
         background.iter().for_each(JoinHandle::abort);
+        jangada_ops::save_last_events(&api, &config.member_dir()).await;
         clients.stop().await?;
         let ended = match ended {
             Some(ended) => ended,
@@ -246,7 +247,8 @@ fn spawn_tasks(
 ) -> io::Result<Vec<JoinHandle<()>>> {
     let (data, log) =
         (FileDisk::read_only(config.store_dir())?, FileDisk::read_only(&config.wal_dir)?);
-    let monitored = Monitored { certificates: certificate_files(config), security, has_page };
+    let (folder, certificates) = (config.member_dir(), certificate_files(config));
+    let monitored = Monitored { folder, certificates, security, has_page };
     let mut tasks = jangada_ops::spawn_monitors(api, monitored);
     tasks.extend(jangada_store::spawn_monitors(api, data, log));
     if let Some(settings) = config.auto_compaction {
@@ -306,28 +308,37 @@ pub(super) fn security_for(listener: &Listener, acceptor: Option<Arc<Handshakes>
 /// Transfers leadership to spare clients an election. It waits for at most an election timeout.
 /// Returns whether a transfer has taken place.
 async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Duration) -> bool {
-    let soft_state = handle.status().soft_state;
-    if soft_state.role != jangada_raft::RoleKind::Leader {
-        // Its priority must not make it the leader while its clients finish.
-        handle.prepare_to_stop();
+    let (status, mut leadership) = (handle.status(), handle.leadership());
+    // A follower's priority must not make it the leader while its clients finish.
+    handle.prepare_to_stop();
+    if status.soft_state.role != jangada_raft::RoleKind::Leader {
         return false;
     }
-    let transferred =
-        tokio::time::timeout(election_timeout, handle.transfer_leadership(None)).await;
-    match transferred {
-        Ok(Ok(to)) => {
-            tracing::info!(to = %to, "transferred leadership");
-            handle.prepare_to_stop();
-            return true;
-        }
-        Ok(Err(error)) => tracing::info!(%error, "stopping while leading"),
-        Err(_) => tracing::info!("stopping while leading; the leadership transfer timed out"),
+    if !status.connected.keys().any(|peer| status.configuration.is_voter(*peer)) {
+        tracing::info!("stopping while leading; no other voter is connected");
+        return false;
     }
-    false
+
+    let successor = async {
+        loop {
+            if let Some(to) = leadership.changed().await?.leader.filter(|to| *to != status.id) {
+                return Some(to);
+            }
+        }
+    };
+    let successor = tokio::time::timeout(election_timeout, successor).await.ok().flatten();
+    match successor {
+        Some(to) => tracing::info!(to = %to, "transferred leadership"),
+        None => tracing::info!("stopping while leading; the leadership transfer timed out"),
+    }
+    successor.is_some()
 }
 
 /// The delay before the member's attributes are proposed again.
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
+
+/// How often a member that has published its attributes looks whether it can serve.
+const READY_POLL: Duration = Duration::from_millis(10);
 
 /// Publishes this member's name and client URLs, then notifies the service manager. Without a
 /// leader it notifies after a timeout, because the manager may start the other members only
@@ -362,7 +373,11 @@ async fn publish_until_known(api: KvMember, config: Config, record: StateRecord<
         }
         tokio::time::sleep(PUBLISH_RETRY).await;
     }
-    tokio::spawn(forget_joined_members(api, record));
+    tokio::spawn(forget_joined_members(api.clone(), record));
+    // The member answers for its health only once a ping has told it how far behind it is.
+    while api.status().is_starting {
+        tokio::time::sleep(READY_POLL).await;
+    }
     tracing::info!(
         name = config.name,
         client_urls = %own.client_urls.join(","),

@@ -15,6 +15,7 @@ use hyper::body::Frame;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use jangada_listen::{BrowserRefusal, Client, Connection, Resource, ResponseMemory, Share};
 use jangada_ops::audit::Text;
+use jangada_ops::events::{EVENTS_PATH, MemberEvents};
 use jangada_ops::{Cluster, prometheus};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -124,6 +125,9 @@ async fn route(
         ("/page.js", _) => respond(StatusCode::OK, "text/javascript; charset=utf-8", page::SCRIPT),
         ("/page.css", _) => respond(StatusCode::OK, "text/css; charset=utf-8", page::STYLE),
         ("/api/ensemble", _) => respond(StatusCode::OK, JSON, page::ensemble(context).to_string()),
+        (EVENTS_PATH, _) => {
+            build(share, JSON, |out| Ok(serde_json::to_writer(out, &events(context))?)).await
+        }
         ("/api/sessions" | "/api/node", _) if !may_browse => error(
             StatusCode::FORBIDDEN,
             "this server does not show nodes and sessions to you; see the setting jangada.browse",
@@ -143,6 +147,12 @@ async fn route(
         audit(Action::Call { method: Text::of(format!("GET {path}").as_bytes()) }, denied);
     }
     response
+}
+
+/// What this server has seen happen, for `jangada events`.
+fn events(context: &Context) -> MemberEvents {
+    let events = context.metrics.journal.get().map(|journal| journal.events()).unwrap_or_default();
+    MemberEvents { member: format!("server.{}", context.config.id), events }
 }
 
 /// Answers a command of ZooKeeper's admin server, such as `ruok` or `monitor`, with JSON in

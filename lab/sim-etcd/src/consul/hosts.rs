@@ -101,6 +101,8 @@ pub(super) fn secret_of(host: usize, token: u64) -> String {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Instance {
     pub(super) is_dead: bool,
+    /// Whether a failing probe deletes it, so that its program must register it again.
+    pub(super) is_deleted_if_dead: bool,
     /// Whether its program wants it to be deregistered.
     pub(super) is_retired: bool,
 }

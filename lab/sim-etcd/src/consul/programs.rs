@@ -62,7 +62,9 @@ async fn direct(hosts: Arc<Hosts>) {
         state.events.push("the store is full, and host0 is switched off".to_owned());
         state.hosts[0].is_off = true;
         state.hosts[1].instances[hosts.below(2)].is_dead = true;
-        state.hosts[BARE_HOST].instances[hosts.below(2)].is_dead ^= true;
+        let instance = &mut state.hosts[BARE_HOST].instances[hosts.below(2)];
+        // A full store takes no new registration.
+        instance.is_dead = !instance.is_dead || instance.is_deleted_if_dead;
     }
     until_dns_is_right(&hosts).await;
     hosts.state().unsettled = None;
@@ -167,6 +169,8 @@ impl Client {
             _ => json!({"TTL": "2s"}),
         };
         let is_removable = self.hosts.below(2) == 0;
+        self.hosts.state().hosts[self.host].instances[number].is_deleted_if_dead =
+            is_removable && number == 0;
         if is_removable {
             check["DeregisterCriticalServiceAfter"] = if number == 0 { "3s" } else { "1s" }.into();
         }
@@ -191,9 +195,9 @@ impl Client {
                     self.put("agent/service/register", definition.clone()).await.map(|_| true);
             } else if number == 1 && !instance.is_dead {
                 self.put(&format!("agent/check/pass/service:{id}"), Value::Null).await;
-            } else if is_removable && !instance.is_dead && !instance.is_retired {
+            } else if instance.is_deleted_if_dead && !instance.is_dead && !instance.is_retired {
                 let found = self.call("GET", &format!("agent/service/{id}"), Value::Null).await;
-                is_registered = found.map(|_| true);
+                is_registered = found.filter(Value::is_object).map(|_| true);
             }
         }
     }

@@ -90,7 +90,7 @@ impl Missing {
 
 async fn cluster(options: &arguments::Client, support: &Support, missing: &mut Missing) -> Value {
     let client = Client::new(options);
-    let members = member::list_serializable(&client).await.map(|listed| listed.members);
+    let members = client.applied_members().await.map(|listed| listed.members);
     let known = members.as_deref().unwrap_or_default();
     let names = status::Names::of(known);
     let mut endpoints = client.endpoints().to_vec();

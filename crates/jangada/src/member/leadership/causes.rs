@@ -2,10 +2,37 @@
 
 use std::fmt;
 
-use jangada_raft::NodeId;
+use jangada_raft::{NodeId, Term};
 
 use crate::machine::StateMachine;
 use crate::member::Member;
+
+/// An election that a member has begun, as the candidate or as the leader that hands over.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Election {
+    /// The term in which the candidate campaigns.
+    pub term: Term,
+    /// The candidate.
+    pub candidate: NodeId,
+    cause: Cause,
+}
+
+impl Election {
+    /// Why it has begun, in words.
+    #[must_use]
+    pub fn cause(&self) -> impl fmt::Display + use<> {
+        self.cause
+    }
+
+    /// Whether an operator's action or setting has caused it, and no fault.
+    #[must_use]
+    pub fn is_planned(&self) -> bool {
+        matches!(
+            self.cause,
+            Cause::Requested { .. } | Cause::Stopping | Cause::Removed | Cause::Priority
+        )
+    }
+}
 
 /// Why an election begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,7 +92,7 @@ impl fmt::Display for Cause {
 
 impl<M: StateMachine> Member<M> {
     /// Logs why this member has become a candidate, unless its leader has asked for that.
-    pub(in crate::member) fn report_campaign(&self) {
+    pub(in crate::member) fn report_campaign(&mut self) {
         if self.transfers.was_asked_for(self.raft.term()) {
             return;
         }
@@ -80,18 +107,20 @@ impl<M: StateMachine> Member<M> {
                 Cause::Silence { leader, silent_us: self.now.monotonic_us - contact_us }
             }
         };
-        self.report_election(self.id, self.raft.term().0, cause);
+        self.report_election(self.id, self.raft.term(), cause);
     }
 
     /// Logs why this leader asks `to` to campaign, unless it only repeats that.
     pub(in crate::member) fn report_transfer(&mut self, to: NodeId) {
         if let Some(cause) = self.transfers.take_cause(to) {
-            self.report_election(to, self.raft.term().0 + 1, cause);
+            self.report_election(to, Term(self.raft.term().0 + 1), cause);
         }
     }
 
     /// One failed host causes thousands of elections in hosted groups, so those are details.
-    fn report_election(&self, candidate: NodeId, term: u64, cause: Cause) {
+    fn report_election(&mut self, candidate: NodeId, term: Term, cause: Cause) {
+        self.last_election = Some(Election { term, candidate, cause });
+        let term = term.0;
         match self.group_name() {
             None => tracing::info!(%candidate, term, %cause, "an election begins"),
             Some(group) => tracing::debug!(group, %candidate, term, %cause, "an election begins"),

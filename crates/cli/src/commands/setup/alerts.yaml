@@ -1,0 +1,1 @@
+../../../../../packaging/chart/files/alerts.yaml
