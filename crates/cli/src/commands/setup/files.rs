@@ -29,6 +29,8 @@ scrape_configs:
 pub(super) const ENVIRONMENT: &str = "\
 # The Debian package's service reads this file if this directory is /etc/jangada.
 ETCD_CONFIG_FILE=/etc/jangada/jangada.yaml
+# That file names the data directory, in place of the service.
+ETCD_DATA_DIR=
 
 # The credentials for the backups, unless the machine has a role of its own.
 #AWS_ACCESS_KEY_ID=
